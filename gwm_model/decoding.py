@@ -25,7 +25,7 @@ from gwm_model.originals import (
     with_metadata,
     with_profile,
 )
-from gwm_model.tiff.pixels import Picture, TooLargeError
+from gwm_model.tiff.pixels import TiffFrame, TooLargeError
 from gwm_model.tiff.reader import TiffReader
 from gwm_model.tiff.stream import TiffError
 from gwm_model.value_range import (
@@ -133,7 +133,7 @@ def tiff_errors(name: str) -> Iterator[None]:
 
 
 def tiff_original(
-    name: str, picture: Picture, value_range: Sequence[float] | None, *, with_16_bits: bool = False
+    name: str, picture: TiffFrame, value_range: Sequence[float] | None, *, with_16_bits: bool = False
 ) -> Original:
     """Scales a frame of a TIFF to 8-bit RGB; `value_range` is as in `decode_file`. `with_16_bits` also fills `deep`."""
     for note in picture.notes:
@@ -157,13 +157,13 @@ def tiff_original(
     return with_profile(Original(pixels=pixels, alpha=alpha, deep=deep), picture.profile, is_grey=is_grey)
 
 
-def _as_shown(values: npt.NDArray[Any], picture: Picture) -> npt.NDArray[Any]:
+def _as_shown(values: npt.NDArray[Any], picture: TiffFrame) -> npt.NDArray[Any]:
     """Returns a frame's unsigned values as RGB, inverted if the file says so, and black where it has no data."""
     rgb = _with_three_channels(~values if picture.is_inverted else values)
     return rgb if picture.is_void is None else rgb * ~picture.is_void[..., None]
 
 
-def first_tiff_picture(name: str, encoded: bytes, max_pixels: int, tiff_axes: str | None = None) -> Picture:
+def first_tiff_picture(name: str, encoded: bytes, max_pixels: int, tiff_axes: str | None = None) -> TiffFrame:
     """Decodes the first frame of a TIFF to the values that it stores; raises UnreadableImageError."""
     with tiff_errors(name), closing(TiffReader(io.BytesIO(encoded), max_pixels)) as reader:
         layout = reader.layout(tiff_axes)

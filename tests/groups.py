@@ -4,7 +4,7 @@ SLOW_GROUPS = {
     "kills": (
         "pipeline/test_kills.py",
         "pipeline/test_users_files.py",
-        "pipeline/training/test_habits.py",
+        "pipeline/training/test_interruptions.py",
         "pipeline/training/test_ranks.py",
     ),
     "faults": (

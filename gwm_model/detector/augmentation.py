@@ -15,7 +15,7 @@ import numpy as np
 from jaxtyping import Bool, Float32
 from numpy.random import Generator
 
-from gwm_model.detector.labels.cutouts import Cutout
+from gwm_model.detector.labels.cutouts import PastedObject
 from gwm_model.detector.labels.image import LabelledImage
 from gwm_model.images import resize_image
 from gwm_model.postprocessing.boxes import Boxes, centre
@@ -24,7 +24,7 @@ from gwm_model.postprocessing.components import around
 T = TypeVar("T")
 Range = tuple[float, float]
 """The limits of a uniform random value."""
-CutoutsByVideo = Sequence[Sequence[Cutout]]
+CutoutsByVideo = Sequence[Sequence[PastedObject]]
 """Cut-outs in groups, each of which is drawn from equally often."""
 
 NUMBERS_PER_QUARTER = 1000
@@ -263,7 +263,7 @@ def _paste_several(
     return LabelledImage.of_boxes(canvas.image, canvas.objects, np.array(boxes))
 
 
-def _decoy(shape: Bool[np.ndarray, "h w"], frame: LabelledImage, random: Generator) -> Cutout | None:
+def _decoy(shape: Bool[np.ndarray, "h w"], frame: LabelledImage, random: Generator) -> PastedObject | None:
     """Cuts a piece of textured background in an object's shape out of a frame; None if no place is free."""
     room = np.subtract(frame.objects.shape, shape.shape)
     if (room < 0).any():
@@ -275,11 +275,11 @@ def _decoy(shape: Bool[np.ndarray, "h w"], frame: LabelledImage, random: Generat
     if not backgrounds:
         return None
     most_textured = max(backgrounds, key=lambda pixels: pixels.std((0, 1)).sum())
-    return Cutout(np.ascontiguousarray(most_textured), shape)
+    return PastedObject(np.ascontiguousarray(most_textured), shape)
 
 
 def _placement(
-    canvas: LabelledImage, cutout: Cutout, max_scale: float, random: Generator, *, is_object: bool
+    canvas: LabelledImage, cutout: PastedObject, max_scale: float, random: Generator, *, is_object: bool
 ) -> Placement:
     """Draws where a cut-out goes: close up, or beside an object and about as large, or anywhere, as decoys do."""
     height, width = canvas.objects.shape
@@ -299,7 +299,9 @@ def _placement(
     return Placement(x, y, min(scale, PASTING.max_height_share * height / cutout_height))
 
 
-def _beside(neighbour: tuple[slice, slice], cutout: Cutout, max_scale: float, random: Generator) -> Placement:
+def _beside(
+    neighbour: tuple[slice, slice], cutout: PastedObject, max_scale: float, random: Generator
+) -> Placement:
     """Draws a place at which a cut-out touches or overlaps the object with these rows and columns."""
     rows, columns = neighbour
     height = rows.stop - rows.start
@@ -312,7 +314,7 @@ def _beside(neighbour: tuple[slice, slice], cutout: Cutout, max_scale: float, ra
 
 
 def _paste(
-    canvas: LabelledImage, cutout: Cutout, placement: Placement, number: int, random: Generator
+    canvas: LabelledImage, cutout: PastedObject, placement: Placement, number: int, random: Generator
 ) -> Boxes:
     """Draws a stretched and tilted cut-out over a frame, and returns its box. With the number 0, it is background."""
     x, y, scale = placement
@@ -331,7 +333,7 @@ def _paste(
     return np.array([x, y, x, y]) + PADDING_PX + np.array([-width, -height, width, height]) / 2
 
 
-def _sprite(cutout: Cutout, height: int, width: int, random: Generator) -> Float32[np.ndarray, "h w 4"]:
+def _sprite(cutout: PastedObject, height: int, width: int, random: Generator) -> Float32[np.ndarray, "h w 4"]:
     """Returns a cut-out as RGBA with a soft edge: resized, padded, brightened, and mirrored half of the time."""
     colours = resize_image(cutout.pixels, height, width) * np.float32(random.uniform(*PASTING.brightness))
     alpha = cv2.resize(cutout.mask.astype(np.float32), (width, height))

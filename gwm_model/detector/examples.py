@@ -23,9 +23,9 @@ from gwm_model.detector.calibration import calibrated_threshold, count_error_at,
 from gwm_model.detector.decoding.merging import HeadViews
 from gwm_model.detector.interface import DecodingRequest, Detector
 from gwm_model.detector.labels.boxes import BoxExample, label_boxes
-from gwm_model.detector.labels.cutouts import Cutout, cut_out
+from gwm_model.detector.labels.cutouts import PastedObject, cut_out
 from gwm_model.detector.labels.image import LabelledImage
-from gwm_model.detector.metrics import Comparison, ap50, average_precisions, match_boxes
+from gwm_model.detector.metrics import ImageComparison, ap50, average_precisions, match_boxes
 from gwm_model.detector.network import InstanceHead
 from gwm_model.detector.scale import SCALE, Scale, composite_size, training_scale
 from gwm_model.detector.settings import Calibration, HeadSettings
@@ -203,7 +203,7 @@ class _Fit:
         samples = self._samples_by_fold(sam)
         start = self._earlier_head or new_head(self._extractor.backbone.channels, seed=0)
         head = start
-        comparisons: dict[Variant, list[Comparison]] = {}
+        comparisons: dict[Variant, list[ImageComparison]] = {}
         for index in self._left_out:
             head = self._train(start, samples[:index] + samples[index + 1 :], self._fold_steps)
             for variant, of_fold in self._compare_variants(head, self._folds[index]).items():
@@ -254,7 +254,7 @@ class _Fit:
         for fold in self._folds:
             samples: list[HeadSample] = []
             # Objects of other folds are not pasted, because that would flatter the scores.
-            cutouts = deque[list[Cutout]](maxlen=FIT.pasted_images)
+            cutouts = deque[list[PastedObject]](maxlen=FIT.pasted_images)
             for example in fold:
                 frame, drawn = label_boxes(example, self._segmenter.inputs(), VIEWS.scale_jitter * zoom, sam)
                 if of_frame := cut_out(frame, drawn, zoom):
@@ -298,11 +298,11 @@ class _Fit:
 
     def _compare_variants(
         self, head: InstanceHead, examples: Sequence[BoxExample]
-    ) -> dict[Variant, list[Comparison]]:
+    ) -> dict[Variant, list[ImageComparison]]:
         """Compares the objects of each variant of a trained head with the boxes of some examples."""
         retained_shares = FIT.retained_shares if self._earlier_head else (0.0,)
         comparisons = {
-            Variant(*shares): list[Comparison]() for shares in product(retained_shares, FIT.voted_shares)
+            Variant(*shares): list[ImageComparison]() for shares in product(retained_shares, FIT.voted_shares)
         }
         for retained_share in retained_shares:
             finished = self._finished(head, Variant(retained_share, 0.0))
@@ -314,7 +314,7 @@ class _Fit:
 
     def _compare(
         self, head: InstanceHead, example: BoxExample, voted_shares: Sequence[float] = ()
-    ) -> list[Comparison]:
+    ) -> list[ImageComparison]:
         """Finds an example's objects as `gwm segment` would: once for each of `voted_shares`, or as the head is."""
         self._segmenter.instance_head = head
         detector = self._detector_of(self._segmenter)
@@ -328,7 +328,7 @@ class _Fit:
         ]
         request = DecodingRequest(size_px=size_px, image=as_pixels(downscaled), min_confidence=0)
         return [
-            Comparison.of_boxes(size_px, example.boxes, example.ignored, variant.decode(request))
+            ImageComparison.of_boxes(size_px, example.boxes, example.ignored, variant.decode(request))
             for variant in variants or [views]
         ]
 
@@ -360,7 +360,7 @@ def _scale_of(examples: Sequence[BoxExample], inputs: InputSize) -> tuple[Scale,
     return scale, composite_size(sizes, scale.tiles, tile_px, inputs)
 
 
-def _seems_partial(comparisons: Sequence[Comparison], examples: Sequence[BoxExample]) -> bool:
+def _seems_partial(comparisons: Sequence[ImageComparison], examples: Sequence[BoxExample]) -> bool:
     """Returns whether many objects that are as confident as a typical right one lie outside all boxes."""
     matches = [match for image in comparisons for match in match_boxes(image)]
     typical_score = np.median([match.score for match in matches if match.true_index is not None] or [1.0])

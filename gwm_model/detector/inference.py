@@ -6,9 +6,9 @@ import torch
 from torch import Tensor
 
 from gwm_model.detector.decoding.merging import HeadViews
-from gwm_model.detector.decoding.views import View
+from gwm_model.detector.decoding.views import HeadView
 from gwm_model.detector.interface import DecodingRequest
-from gwm_model.detector.labels.frames import LabelledFrame
+from gwm_model.detector.labels.image import LabelledImage
 from gwm_model.detector.objects import Instance
 from gwm_model.detector.tiles import FeatureExtractor
 from gwm_model.networks.segmenter import Segmenter
@@ -20,12 +20,12 @@ def whole_views(segmenter: Segmenter, features: list[Tensor], windows: Sequence[
     """Returns the head's output for a batch of feature maps, each of which covers one window of its image."""
     batch = segmenter.instance_cells(features).cpu().numpy()
     return [
-        HeadViews(settings=segmenter.head_settings, whole=View.of(cells, window))
+        HeadViews(settings=segmenter.head_settings, whole=HeadView.of(cells, window))
         for cells, window in zip(batch, windows, strict=True)
     ]
 
 
-def detect_in_frame(extractor: FeatureExtractor, frame: LabelledFrame) -> list[Instance]:
+def detect_in_frame(extractor: FeatureExtractor, frame: LabelledImage) -> list[Instance]:
     """Returns the objects of all confidences in a training frame or a crop of one, at the model's default scale."""
     features = extractor.of_frame(frame, extractor.segmenter.default_tiles)
     (views,) = whole_views(extractor.segmenter, [features[None]], [WHOLE_IMAGE])

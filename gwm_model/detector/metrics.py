@@ -24,7 +24,7 @@ Annotation = dict[str, Any]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Comparison:
+class ImageComparison:
     """The true and the found objects of one image, in its pixels."""
 
     size_px: tuple[int, int]
@@ -34,9 +34,9 @@ class Comparison:
     @staticmethod
     def of_boxes(
         size_px: tuple[int, int], true: Boxes, ignored: Boxes, found: Sequence[Instance]
-    ) -> "Comparison":
+    ) -> "ImageComparison":
         """Compares objects with true boxes. One that matches none and lies in an ignored region does not count."""
-        return Comparison(
+        return ImageComparison(
             size_px=size_px,
             true=[
                 *({"bbox": Box(*box).as_xywh(), "iscrowd": 0} for box in true.tolist()),
@@ -56,18 +56,18 @@ class Match(NamedTuple):
 
     score: float
     true_index: int | None
-    """The index in `Comparison.true`; None for a false object."""
+    """The index in `ImageComparison.true`; None for a false object."""
 
 
-def match_boxes(image: Comparison) -> list[Match]:
+def match_boxes(image: ImageComparison) -> list[Match]:
     """Matches boxes at an IoU of 0.5 as COCO does, the most confident first, and leaves out those in crowds."""
     return [
         Match(image.found[index]["score"], true_index) for index, true_index in matched_indices(image).items()
     ]
 
 
-def matched_indices(image: Comparison) -> dict[int, int | None]:
-    """Returns the matches of `match_boxes` as the `true_index` for each index in `Comparison.found` that counts."""
+def matched_indices(image: ImageComparison) -> dict[int, int | None]:
+    """Returns the matches of `match_boxes` as the `true_index` for each index in `image.found` that counts."""
     order = sorted(range(len(image.found)), key=lambda index: -image.found[index]["score"])
     if not image.true:
         return dict.fromkeys(order)
@@ -87,7 +87,7 @@ def matched_indices(image: Comparison) -> dict[int, int | None]:
 
 
 def average_precisions(
-    images: Sequence[Comparison], kind: Literal["bbox", "segm"] = "bbox"
+    images: Sequence[ImageComparison], kind: Literal["bbox", "segm"] = "bbox"
 ) -> Float[np.ndarray, " 10"]:
     """Returns COCO's average precision at each IoU from 0.5 to 0.95, in steps of 0.05."""
     with redirect_stdout(io.StringIO()):  # pycocotools prints its progress
@@ -102,7 +102,7 @@ def average_precisions(
     return np.asarray(precisions.mean(1))
 
 
-def ap50(images: Sequence[Comparison]) -> float:
+def ap50(images: Sequence[ImageComparison]) -> float:
     """Returns the average precision of boxes at an IoU of 0.5."""
     return float(average_precisions(images)[0])
 
@@ -113,7 +113,7 @@ def count_error(found_counts: Sequence[int], true_counts: Sequence[int]) -> floa
     return float(np.mean(errors))
 
 
-def _indexed(images: Sequence[Comparison], annotations_by_image: Sequence[Sequence[Annotation]]) -> COCO:
+def _indexed(images: Sequence[ImageComparison], annotations_by_image: Sequence[Sequence[Annotation]]) -> COCO:
     """Builds a COCO dataset of one category. No score depends on the areas that it demands."""
     annotations = [
         {"image_id": image_id, "category_id": 1, "area": 1, **annotation}

@@ -10,7 +10,7 @@ import torch
 from torch.nn import functional as F
 
 from gwm_model.detector.decoding.merging import HeadViews
-from gwm_model.detector.decoding.views import View
+from gwm_model.detector.decoding.views import HeadView
 from gwm_model.detector.interface import NetworkOutput
 from gwm_model.detector.network import CELLS_PER_PATCH
 from gwm_model.detector.tiles import FeatureExtractor, TiledImage
@@ -29,16 +29,16 @@ def tiled_views(
     images: Sequence[Downscaled],
     tile_sizes: Sequence[tuple[int, int]],
     tiles: int,
-) -> list[View]:
+) -> list[HeadView]:
     """Runs the instance head on the joined features of each image's tiles, which have this height and width."""
     order = sorted(range(len(images)), key=tile_sizes.__getitem__)  # tiles of one shape share batches
     features = extractor.of_tiles(TiledImage.of(images[index], tile_sizes[index], tiles) for index in order)
     cells = to_cpu([extractor.segmenter.instance_cells([of_image[None]])[0] for of_image in features])
     by_index = dict(zip(order, cells, strict=True))
-    return [View.of(by_index[index].numpy()) for index in range(len(images))]
+    return [HeadView.of(by_index[index].numpy()) for index in range(len(images))]
 
 
-def with_tiled_view(whole: NetworkOutput, view: View, tiles: int) -> NetworkOutput:
+def with_tiled_view(whole: NetworkOutput, view: HeadView, tiles: int) -> NetworkOutput:
     """Adds what the instance head sees in an image's tiles to its output; objects there raise its `object_score`."""
     views = replace(cast("HeadViews", whole.raw_objects), tiled=view)
     score = whole.object_score

@@ -84,7 +84,7 @@ def _head_by_head(*parts: Float[Tensor, "B H N D"]) -> Float[Tensor, "B H N D"]:
     return torch.stack([(q @ k.T).softmax(-1) @ v for q, k, v in heads]).view(parts[0].shape)
 
 
-class Block(nn.Module):
+class TransformerBlock(nn.Module):
     """A transformer block with LayerScale."""
 
     def __init__(self, size: Size, mlp_layer: type[nn.Linear] = QuantizableLinear):
@@ -113,7 +113,7 @@ class DinoV2(nn.Module):
         self.pos_embed = nn.Parameter(torch.zeros(1, 1 + TRAINED_GRID**2, size.channels))
         # The first MLP is never quantised: alone it would cause more error than all other layers together.
         self.blocks = nn.ModuleList(
-            Block(size, QuantizableLinear if number else nn.Linear) for number in range(num_blocks)
+            TransformerBlock(size, QuantizableLinear if number else nn.Linear) for number in range(num_blocks)
         )
         self.norm = nn.LayerNorm(size.channels, eps=1e-6)
         self._last_positions: tuple[object, Tensor] | None = None

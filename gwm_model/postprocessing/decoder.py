@@ -46,7 +46,7 @@ DOUBTFUL_LOGIT = 1.7
 """Logits beyond this magnitude weigh far more in the cut, so that colours and neighbours cannot flip the pixel."""
 
 
-class Decoder(nn.Module):
+class MaskRefiner(nn.Module):
     """The mask refiner: images and coarse probabilities on any grid -> probabilities at the images' size."""
 
     def __init__(self) -> None:
@@ -119,10 +119,10 @@ class Decoder(nn.Module):
 
 
 @cache
-def load_decoder(device: torch.device | str = "cpu") -> Decoder:
+def load_decoder(device: torch.device | str = "cpu") -> MaskRefiner:
     """Loads the mask refiner that ships with gwm, once per device."""
     with torch.random.fork_rng([]), torch.inference_mode(False):
-        decoder = Decoder()
+        decoder = MaskRefiner()
         decoder.load_state_dict(load_file(WEIGHTS_FILE))
         return decoder.requires_grad_(False).eval().to(device)
 

@@ -86,6 +86,7 @@ MOVED = {
 
 MODULES = {
     **{f"{old}.{name}": f"{new}.{name}" for (old, new), names in MOVED.items() for name in names.split()},
+    "gwm.cli.last_words": "gwm.cli.final_summary",
     "gwm.common.missing_packages": "gwm.common.errors",
     "gwm.datasets.ledger": "gwm.formats.manifest",
     "gwm.datasets.samples": "gwm.report.page",
@@ -221,7 +222,10 @@ NAMES = {
         "read_known": "read_cached_logits",
         "write_known": "write_cached_logits",
     },
-    "gwm.extras.serve.finder": {"with_guide": "gwm.released:with_downscaled"},
+    "gwm.extras.serve.finder": {
+        "with_guide": "gwm.released:with_downscaled",
+        "UnreadableImageError": "BadImageError",
+    },
     "gwm.media.images": {
         "encode_guide": "encode_downscaled",
         "decode_image_and_guide": "gwm.released:decode_image_and_downscaled",
@@ -279,7 +283,8 @@ NAMES = {
     },
     "gwm.formats.manifest": {
         **_moved("gwm.released", "by_size read_parts"),
-        **_moved("gwm.formats.input_index", "Held Ledger"),
+        **_moved("gwm.formats.input_index", "Held"),
+        "Ledger": "gwm.formats.input_index:Manifest",
     },
     "gwm.resume.to_do": _moved("gwm.resume.lost_files", "LostFiles lost_files"),
     "gwm.engine.workers": {
@@ -319,12 +324,16 @@ NAMES = {
     "gwm.inputs.tables": _moved("gwm.released", "read_list"),
     "gwm.training.loop": {
         "Ranks.hear_first": "Ranks.broadcast",
+        "SECONDS_BETWEEN_NEWS": "gwm.training.steps:SECONDS_BETWEEN_EVENTS",
         **_moved(
             "gwm.training.steps",
-            "CHECKPOINTS LOOK_EVERY_STEPS SECONDS_BETWEEN_NEWS mean_over_ranks set_up_training",
+            "CHECKPOINTS LOOK_EVERY_STEPS mean_over_ranks set_up_training",
         ),
     },
-    "gwm.training.on_ray": {"RayRanks.hear_first": "RayRanks.broadcast"},
+    "gwm.training.on_ray": {"RayRanks.hear_first": "RayRanks.broadcast", "news": "poll_events"},
+    "gwm.training.sample_cache": {"Sample": "CachedFrame"},
+    "gwm.report.page": {"Failure": "FailedInput"},
+    "gwm_model.networks.dinov2": {"Block": "TransformerBlock"},
     "gwm.training.log": _moved("gwm.training.on_ray", "ClusterMailbox"),
     "gwm.extras.adapt.photographs": {"Known": "CachedLogits"},
     "gwm_model.postprocessing.components": _moved(
@@ -381,6 +390,7 @@ ARGUMENTS = {
     "gwm_model.released.wrappers": {"object_at_image_size": {"guides": "guide"}},
     "gwm.extras.render.video_writer": {"copy_sound": {"film": "path"}},
     "gwm.tracking.mlflow_logger": {"link_scored": {"tracker": "logger"}},
+    "gwm.resume.to_do": {"JobInputs.to_do": {"ledger": "manifest"}},
     "gwm.training.log": {"TrainingLog.__init__": {"tracker": "logger"}},
     "gwm.formats.model": {"write_cached_logits": {"known": "logits"}},
     "gwm.extras.adapt.see_photographs": {"SeenPhotograph.__init__": {"guesses": "pseudo_labels"}},

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from gwm_model.detector.decoding.merging import HeadViews
-from gwm_model.detector.decoding.views import View as NamedCells
+from gwm_model.detector.decoding.views import HeadView as NamedCells
 from gwm_model.detector.interface import DecodingRequest
 from gwm_model.detector.objects import Instance
 from gwm_model.detector.settings import Calibration, HeadSettings
@@ -14,7 +14,7 @@ from gwm_model.images import Image
 from gwm_model.postprocessing.boxes import WHOLE_IMAGE, Window
 
 
-class View(NamedTuple):
+class HeadView(NamedTuple):
     """The output `cells` of a graph for one image."""
 
     cells: Tensor
@@ -23,7 +23,7 @@ class View(NamedTuple):
 
 
 def find_instances(
-    views: Sequence[View], size_px: tuple[int, int], image: Image | None, **options: Any
+    views: Sequence[HeadView], size_px: tuple[int, int], image: Image | None, **options: Any
 ) -> list[Instance]:
     """Decodes the view of a whole image, and perhaps that of its tiles; `options` are those of `DecodingRequest`."""
     whole, *tiled = (NamedCells.of(view.cells.float().numpy(), view.window) for view in views)

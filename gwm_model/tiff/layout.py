@@ -92,7 +92,7 @@ Frame = tuple[tuple[Plane, ...], ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Layout:
+class TiffLayout:
     """The frames of a TIFF. A still image has one."""
 
     frames: Sequence[Frame]
@@ -120,7 +120,7 @@ class _Role(IntEnum):
     PROJECTED = auto()
 
 
-def read_layout(tiff: TiffFile, given_axes: str | None = None) -> Layout:
+def read_layout(tiff: TiffFile, given_axes: str | None = None) -> TiffLayout:
     """Finds the frames of a TIFF without decoding any. Raises TiffError if it has none.
 
     `given_axes`, such as TYX, replace the file's own names for its axes if they fit.
@@ -161,11 +161,11 @@ def _describes_only_itself(page: TiffPage) -> bool:
         return False
 
 
-def _of_pages(tiff: TiffFile, given_axes: str | None) -> Layout:
+def _of_pages(tiff: TiffFile, given_axes: str | None) -> TiffLayout:
     pictures = find_pictures(tiff)
     directories = pictures.directories
     if not directories and pictures.is_cut_off:
-        return Layout(frames=[], is_cut_off=True)
+        return TiffLayout(frames=[], is_cut_off=True)
     if not directories:  # a level that was taken out of a pyramid keeps its mark
         directories = [tiff.pages.first.offset]
     page = page_at(tiff, directories[0])
@@ -184,7 +184,7 @@ def _is_unnamed_array(page: TiffPage) -> bool:
     return page.is_shaped and '"axes"' not in (page.shaped_description or "")
 
 
-def _of_imagej(tiff: TiffFile, given_axes: str | None) -> Layout | None:
+def _of_imagej(tiff: TiffFile, given_axes: str | None) -> TiffLayout | None:
     """Returns the frames of an ImageJ stack or hyperstack; None if its description names no further images."""
     first = tiff.pages.first
     stated = tiff.imagej_metadata or {}
@@ -220,7 +220,7 @@ def _imagej_planes(tiff: TiffFile, num_images: int) -> tuple[list[Plane], bool]:
     return [Plane(directory) for directory in pictures.directories], pictures.is_cut_off
 
 
-def _of_series(tiff: TiffFile, given_axes: str | None) -> Layout | None:
+def _of_series(tiff: TiffFile, given_axes: str | None) -> TiffLayout | None:
     """Returns the frames of the series that tifffile finds; None if the metadata is damaged or tells nothing."""
     # The file was opened without this flag, which costs nothing from here on.
     tiff.is_scanimage = tiff.pages.first.is_scanimage  # type: ignore[attr-defined]
@@ -265,7 +265,7 @@ def _has_doubtful_channels(tiff: TiffFile) -> bool:
     return xml is not None and not DESCRIBED_CHANNEL.search(xml) and not OTHER_CREATOR.search(xml)
 
 
-def _of_one_series(series: TiffPageSeries, given_axes: str | None, has_doubtful_channels: bool) -> Layout:
+def _of_one_series(series: TiffPageSeries, given_axes: str | None, has_doubtful_channels: bool) -> TiffLayout:
     page = series.keyframe
     codes = series.axes.replace(SEQUENCE_AXIS, UNNAMED)
     axes = [
@@ -303,7 +303,7 @@ def _of_array(
     given_axes: str | None,
     *,
     is_cut_off: bool,
-) -> Layout:
+) -> TiffLayout:
     """Finds the frames of one array, whose `planes` are pages like `page`, and whose last axes are those of `page`."""
     stored = [axis for axis in stored if axis.length > 1]
     reading = read_axes(stored, page, given_axes)
@@ -344,7 +344,7 @@ def _planes_of_rows(pages: Sequence[Plane | None], num_rows: int, num_parts: int
 
 def _arranged(
     planes: Sequence[Plane | None], axes: Sequence[Axis], *, is_coloured: bool, is_cut_off: bool
-) -> Layout:
+) -> TiffLayout:
     """Groups planes into frames. `axes` are in the order of the file; `is_coloured` if each plane has several bands."""
     has_time = any(axis.code == TIME for axis in axes)
     roles = [_role_of(axis, has_time=has_time, is_coloured=is_coloured) for axis in axes]
@@ -364,7 +364,7 @@ def _arranged(
     ]
     has_whole_pages = all(plane is None or plane.part is None for plane in planes)
     is_page_by_page = has_whole_pages and np.array_equal(table, np.arange(len(table)).reshape(-1, 1, 1))
-    return Layout(frames=frames, is_cut_off=is_cut_off, notes=notes, is_page_by_page=is_page_by_page)
+    return TiffLayout(frames=frames, is_cut_off=is_cut_off, notes=notes, is_page_by_page=is_page_by_page)
 
 
 def _role_of(axis: Axis, *, has_time: bool, is_coloured: bool) -> _Role:

@@ -46,7 +46,7 @@ NO_DATA_NOTE = (
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Picture:
+class TiffFrame:
     """A decoded frame, before its values are scaled to 8 bits."""
 
     values: Samples
@@ -67,7 +67,7 @@ class TooLargeError(TiffError):
     """A page has more pixels than the limit allows."""
 
 
-class FrameReader:
+class TiffFrameReader:
     """Decodes frames of an open TIFF in any order. It reads only their own pages."""
 
     def __init__(self, tiff: TiffFile, max_pixels: int) -> None:
@@ -77,7 +77,7 @@ class FrameReader:
         self._kept: tuple[Plane, Samples] | None = None
         """The last page that was decoded, which is often needed again, as for its next part."""
 
-    def read(self, frame: Frame) -> Picture:
+    def read(self, frame: Frame) -> TiffFrame:
         """Decodes a frame. Call it within `TiffStream.parsing`, like the other methods."""
         first = frame[0][0]
         page = self._page_of(first)
@@ -191,20 +191,20 @@ def _in_whole_bytes(page: TiffPage, samples: Samples) -> Samples:
     return samples << (16 - bits) if samples.dtype == np.uint16 and bits < 16 else samples
 
 
-def _in_colours(page: TiffPage, samples: Samples, *, has_opacity: bool) -> Picture:
+def _in_colours(page: TiffPage, samples: Samples, *, has_opacity: bool) -> TiffFrame:
     """Interprets the bands [H, W, bands] of one page by its colour model."""
     if _needs_libtiff(page):
-        return Picture(values=samples, profile=page.iccprofile)
+        return TiffFrame(values=samples, profile=page.iccprofile)
     bands, alpha = _split_alpha(page, samples) if has_opacity else (samples, None)
     num_bands = bands.shape[2]
     no_data = stated_no_data(page)
     if page.photometric == PHOTOMETRIC.PALETTE and page.colormap is not None:
         colours = _from_palette(bands[..., 0], page.colormap)
         is_void = None if no_data is None else bands[..., 0] == no_data
-        picture = Picture(values=colours, is_void=is_void, profile=page.iccprofile)
+        picture = TiffFrame(values=colours, is_void=is_void, profile=page.iccprofile)
         num_read = 1
     elif page.photometric == PHOTOMETRIC.SEPARATED and num_bands >= 4:
-        picture = Picture(values=_from_cmyk(bands[..., :4], page.iccprofile))
+        picture = TiffFrame(values=_from_cmyk(bands[..., :4], page.iccprofile))
         num_read = 4
     else:
         num_read = min(num_bands, 3)
@@ -215,11 +215,11 @@ def _in_colours(page: TiffPage, samples: Samples, *, has_opacity: bool) -> Pictu
     return replace(picture, alpha=alpha, notes=notes)
 
 
-def _of_bands(page: TiffPage, found: Filled) -> Picture:
+def _of_bands(page: TiffPage, found: Filled) -> TiffFrame:
     """Makes an image of up to three bands of a page, which are its colours or else grey channels."""
     num_bands = found.bands.shape[2]
     if page.photometric not in GREY_MODELS and num_bands == 3:
-        picture = Picture(values=found.bands)
+        picture = TiffFrame(values=found.bands)
     else:
         picture = _composite(np.moveaxis(found.bands, 2, 0), num_bands)
     return replace(
@@ -232,7 +232,7 @@ def _of_bands(page: TiffPage, found: Filled) -> Picture:
     )
 
 
-def _of_channels(channels: Iterable[Filled], num_channels: int) -> Picture:
+def _of_channels(channels: Iterable[Filled], num_channels: int) -> TiffFrame:
     """Makes an image of grey channels [H, W, 1]. A pixel has no data if it has none in any of them."""
     voids: list[Mask | None] = []
     guesses: list[bool] = []
@@ -283,20 +283,20 @@ def _from_cmyk(inks: Samples, profile: bytes | None) -> Samples:
     return (paper[..., :3] * paper[..., 3:] // 255).astype(np.uint8)
 
 
-def _composite(channels: Iterable[Samples], num_channels: int) -> Picture:
+def _composite(channels: Iterable[Samples], num_channels: int) -> TiffFrame:
     """Makes one image of grey channels [H, W]. Each of them contributes, and many are never in memory together."""
     if num_channels == 1:
         (grey,) = channels
-        return Picture(values=grey)
+        return TiffFrame(values=grey)
     if num_channels == 2:
         magenta, green = channels
-        return Picture(values=np.dstack([magenta, green, magenta]), notes=[TWO_BANDS_NOTE])
+        return TiffFrame(values=np.dstack([magenta, green, magenta]), notes=[TWO_BANDS_NOTE])
     if num_channels == 3:
-        return Picture(values=np.dstack([*channels]), notes=[THREE_BANDS_NOTE])
+        return TiffFrame(values=np.dstack([*channels]), notes=[THREE_BANDS_NOTE])
     colours = np.resize(CHANNEL_COLOURS, (num_channels, 3))
     weights = colours / colours.sum(0)
     blend: Any = 0
     for channel, weight in zip(channels, weights, strict=True):
         blend += channel[..., None] * weight
     rounded = blend if channel.dtype.kind == "f" else np.rint(blend)
-    return Picture(values=rounded.astype(channel.dtype), notes=[COMPOSITE_NOTE])
+    return TiffFrame(values=rounded.astype(channel.dtype), notes=[COMPOSITE_NOTE])

@@ -7,9 +7,9 @@ from typing import IO
 
 from gwm_model.images import anchor_positions
 from gwm_model.tiff.axes import CHANNELS, SAMPLES, as_option
-from gwm_model.tiff.layout import Frame, Layout, read_layout
+from gwm_model.tiff.layout import Frame, TiffLayout, read_layout
 from gwm_model.tiff.opacity import Samples, Verdict, judge
-from gwm_model.tiff.pixels import FrameReader, Picture
+from gwm_model.tiff.pixels import TiffFrame, TiffFrameReader
 from gwm_model.tiff.stream import TiffError, TiffStream
 
 FRAMES_JUDGED = 5
@@ -34,9 +34,9 @@ class TiffReader:
         self._stream = TiffStream(file)
         with self._stream.parsing():
             self._tiff = self._stream.open_tiff()
-        self._frames = FrameReader(self._tiff, max_pixels)
+        self._frames = TiffFrameReader(self._tiff, max_pixels)
 
-    def layout(self, axes: str | None = None) -> Layout:
+    def layout(self, axes: str | None = None) -> TiffLayout:
         """Finds all frames, by the file's axes or by these. It may read every page's tags, and decode a few frames."""
         with self._stream.parsing():
             layout = read_layout(self._tiff, axes)
@@ -49,7 +49,7 @@ class TiffReader:
         frames = layout.frames if verdict.is_opacity else [_without_opacity(frame) for frame in layout.frames]
         return replace(layout, frames=frames, notes=[*layout.notes, note])
 
-    def read(self, frame: Frame) -> Picture:
+    def read(self, frame: Frame) -> TiffFrame:
         """Decodes a frame of `layout`, which another process may have found."""
         with self._stream.parsing():
             return self._frames.read(frame)
@@ -64,7 +64,7 @@ class TiffReader:
         """Frees the cached parts of the file, and leaves the file open."""
         self._stream.close()
 
-    def _judge_opacity(self, layout: Layout) -> Verdict | None:
+    def _judge_opacity(self, layout: TiffLayout) -> Verdict | None:
         """Judges the band that the frames mark as opacity; None if they have none, or cannot be decoded."""
         with self._stream.parsing():
             marked = self._frames.opacity_band(layout.frames[0])

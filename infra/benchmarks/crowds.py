@@ -17,7 +17,7 @@ from gwm.common.torch_setup import set_up_torch
 from gwm.formats.masks import instance_columns, mask_columns
 from gwm_model.config import RefineConfig
 from gwm_model.detector.decoding.merging import HeadViews
-from gwm_model.detector.decoding.views import View
+from gwm_model.detector.decoding.views import HeadView
 from gwm_model.detector.loss import cell_targets
 from gwm_model.detector.settings import HeadSettings
 from gwm_model.images import scaled_size, tile_zoom
@@ -36,10 +36,10 @@ def crowd(count: int, radius: int) -> np.ndarray:
     return objects
 
 
-def view_of(objects: np.ndarray, tiles: int) -> View:
+def view_of(objects: np.ndarray, tiles: int) -> HeadView:
     targets = cell_targets(objects, scaled_size(GRID, tile_zoom(tiles), 2))
     noise = torch.randn(targets.distances.shape, generator=torch.Generator().manual_seed(0))
-    return View(
+    return HeadView(
         distances=(targets.distances * (1 + 0.05 * noise)).numpy(),
         expected_iou=(0.9 * (targets.box_weight > 0)).numpy(),
         objectness=targets.objectness.numpy(),

@@ -112,7 +112,7 @@ def pipeline(device: str, tell: Callable[..., None], num_chunks: int, batch: int
     from gwm.commands.segment_plan import plan_segment
     from gwm.config import SegmentConfig
     from gwm.extras.demo.scenes import render_scene
-    from gwm.formats.input_index import Ledger
+    from gwm.formats.input_index import Manifest
     from gwm.masks.job import stages_of
     from gwm.media.pictures import encode_jpeg
     from gwm.resume.to_do import JobInputs
@@ -135,7 +135,7 @@ def pipeline(device: str, tell: Callable[..., None], num_chunks: int, batch: int
         plan, load, segment, *_ = stages_of(job)
         segment.load(device, num_threads)
         chunks = [
-            chunk for some in inputs.to_do(job.output, Ledger([])) for run in plan(some) for chunk in run
+            chunk for some in inputs.to_do(job.output, Manifest([])) for run in plan(some) for chunk in run
         ]
         loaded = delayed(lambda chunk: next(iter(load(chunk))))
         with Parallel(num_readers, return_as="generator") as readers:

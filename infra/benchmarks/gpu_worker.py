@@ -25,7 +25,7 @@ import gwm
 from gwm.commands.segment_plan import plan_segment
 from gwm.common.placement import SegmentPlacement, StagePlacement
 from gwm.config import SegmentConfig
-from gwm.formats.input_index import Ledger
+from gwm.formats.input_index import Manifest
 from gwm.masks.job import stages_of
 from gwm.media.images import read_image
 from gwm.resume.to_do import JobInputs
@@ -33,7 +33,7 @@ from gwm_model import Segmenter
 from gwm_model.config import RefineConfig, SegmenterConfig
 from gwm_model.detector.tiles import FeatureExtractor
 from gwm_model.detector.training import new_head
-from gwm_model.postprocessing.decoder import Decoder
+from gwm_model.postprocessing.decoder import MaskRefiner
 
 
 class TimeInTorch(TorchFunctionMode):
@@ -84,7 +84,7 @@ def measure(
     on_gpu = replace(job.config, placement=SegmentPlacement(segment_images=StagePlacement(num_gpus=1)))
     plan, load, network, refine, _ = stages_of(replace(job, config=on_gpu))
     network.load("cpu", 1)
-    (chunk, *_), *_ = (run for some in inputs.to_do(job.output, Ledger([])) for run in plan(some))
+    (chunk, *_), *_ = (run for some in inputs.to_do(job.output, Manifest([])) for run in plan(some))
     next(load(replace(chunk)))  # starts the decoding process
     began = cpu_seconds()
     arrived = pickle.dumps(next(load(chunk)), protocol=5)
@@ -153,7 +153,7 @@ def passes(_: Path) -> None:
         mock.patch.object(
             finder.segmenter, "forward_scales", wraps=finder.segmenter.forward_scales
         ) as network,
-        mock.patch.object(Decoder, "logits", autospec=True, side_effect=Decoder.logits) as refiner,
+        mock.patch.object(MaskRefiner, "logits", autospec=True, side_effect=MaskRefiner.logits) as refiner,
         TimeInTorch() as in_torch,
     ):
         torch.set_num_threads(1)

@@ -45,7 +45,7 @@ from gwm.flow.estimate_flow import EstimateFlow
 from gwm.flow.job import flow_job
 from gwm.flow.plan_clips import PlanClips
 from gwm.flow.write_flow_shard import WriteFlowShard
-from gwm.formats.input_index import Ledger
+from gwm.formats.input_index import Manifest
 from gwm.inputs.kinds import Source
 from gwm.io import storage
 from gwm.media.ffmpeg import streams
@@ -198,7 +198,7 @@ def bare(config: PrepareConfig) -> float:
     job, videos, (plan, *stages) = open_stages(config)
     for stage in stages:
         stage.load("cpu", torch.get_num_threads())
-    clips = [clip for video in videos.to_do(job.output, Ledger([])) for run in plan(video) for clip in run]
+    clips = [clip for video in videos.to_do(job.output, Manifest([])) for run in plan(video) for clip in run]
     list(stages[0](copy.copy(clips[0])))  # the decoding child is there
     began, outcomes = time.perf_counter(), list[Any]()
     for clip in clips:
@@ -246,7 +246,7 @@ def measure(estimator: str, folder: Path) -> None:
     alone = bare(alone_config)
     start_ray(config.placement)
     job, videos, stages = open_stages(config)
-    to_do = videos.to_do(job.output, Ledger([]))
+    to_do = videos.to_do(job.output, Manifest([]))
     (rate, busy), peak = peak_store_bytes(
         lambda: steady_rates(Executor(job.config.placement, on_ray=True).run(stages, to_do), "estimate_flow")
     )

@@ -43,7 +43,7 @@ from gwm.flow.plan_clips import PlanClips
 from gwm.flow.write_flow_shard import WriteFlowShard
 from gwm.formats.dataset import Dataset, unit_id
 from gwm.formats.flow_reader import FrameReader, open_flow_dataset
-from gwm.formats.input_index import Ledger
+from gwm.formats.input_index import Manifest
 from gwm.formats.manifest import write_part
 from gwm.formats.masks import MaskRow
 from gwm.masks.chunks import MaskedChunk
@@ -178,12 +178,12 @@ def tars(folder: Path) -> None:
         )
         images = JobInputs(config)
         job = plan_segment(config, images).job.begin(images.root)
-        for left in images.to_do(job.output, Ledger([])):
+        for left in images.to_do(job.output, Manifest([])):
             for (chunk,) in PlanChunks(job)(left):
                 masks = [MaskRow(source=name, height_px=1, width_px=1, mask_rle=b"1") for name in chunk.names]
                 next(WriteMaskShard(job)(MaskedChunk(chunk, masks)))
         words = ("segment", inputs, config.output, f"model={TINY_MODEL}", "write_files=false")
-        gwm(*words)  # it writes the ledger and the report
+        gwm(*words)  # it writes the manifest and the report
         for path in inputs.iterdir():
             path.write_bytes(bytes(path.stat().st_size))
         done = gwm(*words)
@@ -289,7 +289,7 @@ def clips_per_s(num_workers: int, folder: Path) -> float:
     inputs = JobInputs(config)
     job = resolve("prepare", config, None, has_network=False).begin(inputs.root)
     stages = [PlanClips(job), DecodeClip(job), SleepingFlow(job), WriteFlowShard(job)]
-    for _ in Executor(config.placement, on_ray=True).run(stages, inputs.to_do(job.output, Ledger([]))):
+    for _ in Executor(config.placement, on_ray=True).run(stages, inputs.to_do(job.output, Manifest([]))):
         pass
     logs = [log.read_text().split() for log in Path(f"{config.output}-times").iterdir()]
     done = [[float(time_s) for time_s in log] for log in logs]
@@ -320,7 +320,7 @@ def videos(folder: Path) -> None:
     paths = pa.table({"url": [f"s3://bucket/videos/{number:07d}.mp4" for number in range(1_000_000)]})
     pq.write_table(paths, listed := folder / "videos.parquet")
     with cluster():
-        inputs = JobInputs(PrepareConfig(videos=str(listed), output="a")).to_do(Dataset(url=""), Ledger([]))
+        inputs = JobInputs(PrepareConfig(videos=str(listed), output="a")).to_do(Dataset(url=""), Manifest([]))
         began = time.perf_counter()
         units = Executor(on_ray=True).run([PlanNothing()], inputs)
         next(units)

@@ -26,7 +26,7 @@ from gwm.engine.executor import Executor
 from gwm.engine.job import Job
 from gwm.engine.ray_start import start_ray
 from gwm.engine.stage import Stage
-from gwm.formats.input_index import Ledger
+from gwm.formats.input_index import Manifest
 from gwm.formats.masks import encode_mask
 from gwm.formats.model import Model, open_object_finder
 from gwm.masks.job import stages_of
@@ -71,7 +71,7 @@ def bare(config: SegmentConfig) -> float:
     for stage in stages:
         stage.load("cpu", torch.get_num_threads())
     chunks: list[Any] = [
-        chunk for some in images.to_do(job.output, Ledger([])) for run in plan(some) for chunk in run
+        chunk for some in images.to_do(job.output, Manifest([])) for run in plan(some) for chunk in run
     ]
     list(stages[0](copy.copy(chunks[0])))  # the decoding child is there
     began = time.perf_counter()
@@ -131,7 +131,7 @@ def main() -> None:
         alone = bare(alone_config)
         start_ray(config.placement)
         job, images, stages = open_stages(config)
-        to_do = images.to_do(job.output, Ledger([]))
+        to_do = images.to_do(job.output, Manifest([]))
         rate, busy = steady_rates(
             Executor(job.config.placement, on_ray=True).run(stages, to_do), "segment_images"
         )

@@ -13,7 +13,7 @@ from torch.nn import functional as F
 
 from gwm.common.torch_setup import keep_memory
 from gwm_model.learning.optimisation import make_adamw, one_cycle_schedule, set_gradients, update_weights
-from gwm_model.postprocessing.decoder import WEIGHTS_FILE, Decoder, enlarged
+from gwm_model.postprocessing.decoder import WEIGHTS_FILE, MaskRefiner, enlarged
 
 CELLS_PX = 7, 7, 3.5
 """Of the coarse grid: linear probes have the first, and the residual head the last."""
@@ -34,7 +34,7 @@ def loss_of(logits: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
     )
 
 
-def forward_backward(decoder: Decoder, batch: torch.Tensor, cell_px: float) -> dict[str, torch.Tensor]:
+def forward_backward(decoder: MaskRefiner, batch: torch.Tensor, cell_px: float) -> dict[str, torch.Tensor]:
     """Sets the gradients for a batch whose coarse masks have cells of this size; returns the loss."""
     images = batch[:, :3].contiguous()
     grid = [round(side / cell_px) for side in images.shape[2:]]
@@ -44,12 +44,12 @@ def forward_backward(decoder: Decoder, batch: torch.Tensor, cell_px: float) -> d
     return {"loss": loss}
 
 
-def fit(some: Sequence[Photograph], steps: int) -> Decoder:
+def fit(some: Sequence[Photograph], steps: int) -> MaskRefiner:
     """Trains a new decoder on the masks of some photographs, through its graph cut."""
     keep_memory()
     torch.manual_seed(0)
     random = np.random.default_rng(0)
-    decoder = Decoder()
+    decoder = MaskRefiner()
     for parameter in decoder.network.output.parameters():  # it starts as no change
         torch.nn.init.zeros_(parameter)
     optimizer = make_adamw(decoder.parameters(), LEARNING_RATE, weight_decay=0.0, fused=True)

@@ -13,7 +13,7 @@ import pytest
 import tifffile
 
 from gwm_model.decoding import MAX_PIXELS, UnreadableImageError, decode_file, decode_original
-from gwm_model.tiff.layout import Layout
+from gwm_model.tiff.layout import TiffLayout
 from gwm_model.tiff.reader import TiffReader
 
 SIZE_PX = (21, 34)
@@ -49,7 +49,7 @@ def seen(file: bytes, value_range: tuple[float, float] | None = None) -> np.ndar
     return image
 
 
-def frames_of(file: bytes) -> tuple[np.ndarray, Layout]:
+def frames_of(file: bytes) -> tuple[np.ndarray, TiffLayout]:
     reader = TiffReader(io.BytesIO(file), MAX_PIXELS)
     layout = reader.layout()
     return np.array([reader.read(frame).values for frame in layout.frames]), layout

@@ -18,9 +18,9 @@ LEARNERS = ("train", "adapt", "segment")
 PRINTED_BY: Mapping[str, tuple[str, ...]] = {
     "cli/": (*CONFIGS,),
     "cli/dry_run.py": ("prepare",),
-    "cli/last_words.py min_quality min_object_score min_confidence": ("export",),
-    "cli/last_words.py prune decode.skip_noai": ("prepare", "segment"),
-    "cli/last_words.py model write_objects": ("segment",),
+    "cli/final_summary.py min_quality min_object_score min_confidence": ("export",),
+    "cli/final_summary.py prune decode.skip_noai": ("prepare", "segment"),
+    "cli/final_summary.py model write_objects": ("segment",),
     "commands/prepare.py": ("prepare",),
     "commands/segment": ("segment",),
     "commands/train.py": ("train",),

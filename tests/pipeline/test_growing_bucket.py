@@ -221,7 +221,7 @@ def test_a_week_of_a_bucket_that_grows(world: World) -> None:
     assert (friday["units"]["quarantined"], friday["errors"]) == (1, 1)  # as on Monday
     assert world.masks("friday") == masks
 
-    # Saturday: somebody deletes the ledger.
+    # Saturday: somebody deletes the manifest.
     storage.delete_folder(f"{world.url}/masks/{FOLDER}")
     assert world.segment("masks")["units"] == third["units"]
     assert world.segment("masks", "prune=true", "device=cpu")["gone"] == 1
@@ -249,7 +249,7 @@ def test_a_week_of_a_bucket_that_grows(world: World) -> None:
 def test_a_rerun_over_a_thousand_finished_videos_needs_few_requests(
     s3_server: str, s3: Any, make_video: Any
 ) -> None:
-    """One of them is real; of the others there are the names, and shards that the ledger knows."""
+    """One of them is real; of the others there are the names, and shards that the manifest knows."""
     video = make_video(num_frames=6).read_bytes()
     words = [f"{s3.url}/videos", f"{s3.url}/flow", "estimate_flow.estimator=dis", *WORDS["prepare"]]
     command = [sys.executable, *GWM, "prepare", *words]

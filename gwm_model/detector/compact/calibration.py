@@ -10,7 +10,7 @@ import torch
 from gwm_model.config import MIN_CONFIDENCE
 from gwm_model.detector.calibration import calibrated_threshold
 from gwm_model.detector.compact.model import CompactDetector
-from gwm_model.detector.metrics import Comparison
+from gwm_model.detector.metrics import ImageComparison
 
 FAMILIAR_DISTANCE = 0.05
 """An image within this cosine distance of a training image is always familiar."""
@@ -19,7 +19,9 @@ HELD_OUT_MARGIN = 1.5
 """So is one within this many times the distance that the held-out images have at that quantile."""
 
 
-def choose_threshold(pseudo_labelled: Sequence[Comparison], examples: Sequence[Comparison]) -> float:
+def choose_threshold(
+    pseudo_labelled: Sequence[ImageComparison], examples: Sequence[ImageComparison]
+) -> float:
     """Returns the mean of the thresholds that give the teacher's count and the count of the examples.
 
     The first repeats the teacher's bias. The second is too high for new images, as the detector knows the examples.

@@ -6,7 +6,7 @@ import cv2
 import numpy as np
 from jaxtyping import Float, Int
 
-from gwm_model.detector.decoding.views import View
+from gwm_model.detector.decoding.views import HeadView
 from gwm_model.detector.settings import DecodingSettings
 from gwm_model.postprocessing.boxes import Boxes, area, paired_ious
 
@@ -52,7 +52,7 @@ def clip_to_grid(boxes: Boxes, grid_edges: np.ndarray) -> GridBoxes:
     return np.hstack([starts, stops]).astype(int)
 
 
-def decode_boxes(view: View, settings: DecodingSettings) -> ScoredBoxes:
+def decode_boxes(view: HeadView, settings: DecodingSettings) -> ScoredBoxes:
     """Returns the boxes on which the votes of a view agree."""
     vote_scores = (view.objectness * view.expected_iou).ravel()
     voters = np.flatnonzero(vote_scores > settings.min_score)

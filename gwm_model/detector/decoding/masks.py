@@ -12,7 +12,7 @@ from jaxtyping import Bool, Float
 
 from gwm_model.config import RefineConfig
 from gwm_model.detector.decoding.boxes import BoxCells, GridBoxes, ScoredBoxes, clip_to_grid, decode_boxes
-from gwm_model.detector.decoding.views import Plane, View
+from gwm_model.detector.decoding.views import HeadView, Plane
 from gwm_model.detector.settings import DecodingSettings, HeadSettings
 from gwm_model.images import Image
 from gwm_model.postprocessing.boxes import Boxes, Window, paired_ious, pixels_of, size
@@ -42,7 +42,7 @@ class Candidate(NamedTuple):
 
 
 def decode_candidates(
-    view: View, image: Image | None, settings: HeadSettings, min_confidence: float
+    view: HeadView, image: Image | None, settings: HeadSettings, min_confidence: float
 ) -> list[Candidate]:
     """Returns a view's objects from `min_confidence` on, whose masks follow the edges of `image`."""
     decoding = settings.decoding
@@ -88,7 +88,7 @@ def _mask_levels(boxes: Boxes, settings: DecodingSettings) -> Float[np.ndarray, 
 
 
 def _masks(
-    view: View,
+    view: HeadView,
     image: Image | None,
     voted: ScoredBoxes,
     windows_px: GridBoxes,
@@ -121,7 +121,7 @@ def _peak(objectness: Plane, claim: Plane) -> float:
     return float(max(MIN_PEAK, values[int(PEAK_QUANTILE * len(values))]))
 
 
-def _claims(view: View, boxes: Boxes, weights: np.ndarray, windows_px: GridBoxes) -> list[Plane]:
+def _claims(view: HeadView, boxes: Boxes, weights: np.ndarray, windows_px: GridBoxes) -> list[Plane]:
     """Returns the weighted IoU of each box with the cells' votes, interpolated at the pixels of its window."""
     # Interpolation needs one more cell on each side.
     spans = clip_to_grid(windows_px // CELL_PX + [-1, -1, 2, 2], view.grid_edges)
@@ -152,7 +152,7 @@ def _cleaned(mask: Plane, is_won: Bool[np.ndarray, "h w"], min_part_share: float
     return np.asarray(mask * (is_won & ~is_speck))
 
 
-def _enlarged_objectness(view: View, image: Image | None) -> Plane:
+def _enlarged_objectness(view: HeadView, image: Image | None) -> Plane:
     """Enlarges the cells' objectness by the guided filter, or bilinearly without an image."""
     height, width = (CELL_PX * side for side in view.objectness.shape)
     if image is None:

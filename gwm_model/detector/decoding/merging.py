@@ -11,7 +11,7 @@ from jaxtyping import Float
 
 from gwm_model.config import MIN_CONFIDENCE
 from gwm_model.detector.decoding.masks import Candidate, decode_candidates
-from gwm_model.detector.decoding.views import View
+from gwm_model.detector.decoding.views import HeadView
 from gwm_model.detector.interface import DecodingRequest
 from gwm_model.detector.objects import MAX_OBJECTS, Instance
 from gwm_model.detector.settings import HeadSettings
@@ -42,8 +42,8 @@ class HeadViews:
     """The instance head's output for one image. It implements `RawObjects`."""
 
     settings: HeadSettings
-    whole: View
-    tiled: View | None = None
+    whole: HeadView
+    tiled: HeadView | None = None
     """The view of the joined features of the image's tiles, if it has several."""
 
     def decode(self, request: DecodingRequest) -> list[Instance]:
@@ -112,7 +112,7 @@ def objects_from_graph(
     settings = HeadSettings.from_description(json.loads(metadata[GRAPH_METADATA_KEY]))
     height, width = image.shape[:2]
     request = DecodingRequest(size_px=(height, width), image=image, min_confidence=min_confidence)
-    return HeadViews(settings=settings, whole=View.of(cells)).decode(request)
+    return HeadViews(settings=settings, whole=HeadView.of(cells)).decode(request)
 
 
 def _towards_box(instance: Instance, box: Window, share: float, size_px: tuple[int, int]) -> Instance:

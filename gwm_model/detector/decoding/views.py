@@ -10,7 +10,7 @@ from gwm_model.postprocessing.boxes import WHOLE_IMAGE, Window
 Plane = Float[np.ndarray, "h w"]
 
 
-class View(NamedTuple):
+class HeadView(NamedTuple):
     """The values of each cell of the head's grid."""
 
     distances: Float[np.ndarray, "4 h w"]
@@ -25,12 +25,12 @@ class View(NamedTuple):
     """The part of the image that the grid covers, which leaves out any letterboxing."""
 
     @staticmethod
-    def of(cells: Float[np.ndarray, "7 h w"], window: Window = WHOLE_IMAGE) -> "View":
+    def of(cells: Float[np.ndarray, "7 h w"], window: Window = WHOLE_IMAGE) -> "HeadView":
         """Names the channels of `InstanceHead.cells` for one image. Raises FloatingPointError unless all are finite."""
         if not np.isfinite(cells).all():
             raise FloatingPointError("the instance head returned values that are not finite")
         expected_iou, objectness, likeness = cells[4:]
-        return View(cells[:4], expected_iou, objectness, likeness, window)
+        return HeadView(cells[:4], expected_iou, objectness, likeness, window)
 
     @property
     def grid_edges(self) -> np.ndarray:

@@ -4,7 +4,7 @@ import cv2
 import numpy as np
 from jaxtyping import Float, Int8
 
-from gwm_model.detector.labels.cutouts import CUTOUTS, Cutout, touches_border
+from gwm_model.detector.labels.cutouts import CUTOUTS, PastedObject, touches_border
 from gwm_model.detector.labels.image import LabelledImage
 from gwm_model.images import Image
 from gwm_model.learning.pseudo_labels import SURE
@@ -34,7 +34,7 @@ def component_sizes(pseudo_label: Int8[np.ndarray, "h w"]) -> list[float]:
 
 def label_components(
     image: Image, pseudo_label: Int8[np.ndarray, "h w"]
-) -> tuple[LabelledImage, list[Cutout]]:
+) -> tuple[LabelledImage, list[PastedObject]]:
     """Returns a frame with its components as objects, and cut-outs of those that are fit to be pasted."""
     probability = motion_probability(pseudo_label, image)
     objects = split_components(probability > 0.5, MIN_OBJECT_PX / probability.size)
@@ -46,5 +46,5 @@ def label_components(
             continue
         is_certain = probability[place][mask].mean() > CUTOUTS.min_component_probability
         if is_certain and mask.mean() > CUTOUTS.min_component_fill:
-            cutouts.append(Cutout(image[place].copy(), mask))
+            cutouts.append(PastedObject(image[place].copy(), mask))
     return LabelledImage.of_masks(image, objects), cutouts

@@ -14,7 +14,7 @@ from gwm_model.postprocessing.boxes import area
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CutoutSettings:
+class PastedObjectSettings:
     """The tuned values that decide which objects are fit to be pasted."""
 
     min_area_px: int = 200
@@ -26,17 +26,17 @@ class CutoutSettings:
     """The same for an object that SAM or a user has outlined."""
 
 
-CUTOUTS = CutoutSettings()
+CUTOUTS = PastedObjectSettings()
 
 
-class Cutout(NamedTuple):
+class PastedObject(NamedTuple):
     """An object for copy-paste augmentation: the pixels of its box, and its mask."""
 
     pixels: Image
     mask: Bool[np.ndarray, "h w"]
 
 
-def cut_out(frame: LabelledImage, indices: Iterable[int], zoom: float) -> list[Cutout]:
+def cut_out(frame: LabelledImage, indices: Iterable[int], zoom: float) -> list[PastedObject]:
     """Cuts out those of these objects that are whole and compact, as large as the network sees them at a zoom."""
     cutouts = []
     for index in indices:
@@ -50,7 +50,7 @@ def cut_out(frame: LabelledImage, indices: Iterable[int], zoom: float) -> list[C
             continue
         if mask.mean() > CUTOUTS.min_outline_fill:
             pixels = resize_image(frame.image[place].copy(), height, width)
-            cutouts.append(Cutout(pixels, cv2.resize(mask.astype(np.float32), (width, height)) > 0.5))
+            cutouts.append(PastedObject(pixels, cv2.resize(mask.astype(np.float32), (width, height)) > 0.5))
     return cutouts
 
 

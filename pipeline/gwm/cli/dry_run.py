@@ -231,7 +231,7 @@ def _left(inputs: JobInputs, dataset: Dataset, earlier: Mapping[str, Any]) -> tu
     """Counts the inputs that have work left and those that are gone, and estimates the units of that work."""
     usual = max(1.0, earlier["input_units"] / earlier["inputs"]) if earlier.get("inputs") else 1.0
     counts, num_units = {"left": 0, "gone": 0}, 0.0
-    for each in inputs.to_do(dataset, inputs.ledger(), retry=inputs.config.retry_quarantined):
+    for each in inputs.to_do(dataset, inputs.manifest(), retry=inputs.config.retry_quarantined):
         if not isinstance(each, Input):
             counts["gone"] += each.num_gone
             continue

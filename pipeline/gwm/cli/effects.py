@@ -72,7 +72,7 @@ class Finished:
         return first.size_bytes is None or PARQUET in self.inputs or bool(config.keep_columns)
 
 
-class Need(NamedTuple):
+class Condition(NamedTuple):
     """A condition for an option's effect."""
 
     otherwise: str
@@ -80,53 +80,61 @@ class Need(NamedTuple):
     is_met: Callable[[Finished], object]
 
 
-def _formats(*names: str) -> Need:
-    return Need(f"on this format, but only on {', '.join(names)}", lambda run: run.config.format in names)
+def _formats(*names: str) -> Condition:
+    return Condition(
+        f"on this format, but only on {', '.join(names)}", lambda run: run.config.format in names
+    )
 
 
-STILLS = Need("without still images", lambda run: "stills" in run.inputs)
-VIDEOS = Need("without videos", lambda run: "videos" in run.inputs)
-SEQUENCES = Need(
+STILLS = Condition("without still images", lambda run: "stills" in run.inputs)
+VIDEOS = Condition("without videos", lambda run: "videos" in run.inputs)
+SEQUENCES = Condition(
     "because no folder of images was read as a video",
     lambda run: not run.config.frames or "videos" in run.inputs,
 )
-TARS = Need("without tar or zip files", lambda run: run.inputs & (ARCHIVE_SUFFIXES - {PARQUET}))
-LISTS = Need("without lists, Parquet files or metadata", Finished.reads_tables)
-FULL_MODEL = Need(
+TARS = Condition("without tar or zip files", lambda run: run.inputs & (ARCHIVE_SUFFIXES - {PARQUET}))
+LISTS = Condition("without lists, Parquet files or metadata", Finished.reads_tables)
+FULL_MODEL = Condition(
     "on per-camera networks, which made all masks; fast_path=false, with a new output, uses the full model",
     lambda run: "stills" in run.inputs or {*run.summary.get("ways", {}).values()} != {"direct"},
 )
-CAMERA_NETWORKS = Need(
+CAMERA_NETWORKS = Condition(
     "because no video suits a per-camera network with this model",
     lambda run: not run.config.fast_path or {*run.summary.get("ways", {}).values()} - {"full"},
 )
-HEAD = Need(
+HEAD = Condition(
     "unless an instance head finds the objects",
     lambda run: run.config.write_objects and run.model.finds_instances,
 )
-HEAD_ON_FRAMES = Need(
+HEAD_ON_FRAMES = Condition(
     "on these videos: that takes a new output of gwm segment, a model with an instance head, and no fast_path=true",
     lambda run: "videos" not in run.inputs or run.masks.record.frames_as_stills,
 )
-FOREGROUND = Need("on {run.model.capabilities.name}", lambda run: run.model.capabilities.predicts_foreground)
-MERGING = Need("on a model that predicts the object directly", lambda run: run.merges("stills", "videos"))
-ANCHORS = Need(MERGING.otherwise, lambda run: run.merges("videos"))
-MERGER = Need("without merge.features=backbone", lambda run: run.config.merge.features == "backbone")
-GUIDED_FILTER = Need("with this refine.method", lambda run: run.config.refine.method not in ("none", "crf"))
-EXAMPLES = Need("without examples=", lambda run: run.config.examples)
-NEW_MODEL = Need("because this command trains no model", lambda run: run.config.makes_model)
-TRACKING = Need("with tracking.uri=none", lambda run: run.config.tracking.uri != "none")
-REPORT = Need("without a report", lambda run: run.config.report.num_samples)
-TRACKS = Need("without write_objects=true", lambda run: run.config.write_objects)
-A_MODEL = Need("on given masks, but only on a model", lambda run: run.config.model)
-TRUE_MASKS = Need("on the scores of objects and tracks", lambda run: "j_mean" in run.summary)
-NO_TRACKS = Need("on the scores of tracks", lambda run: "hota" not in run.summary)
-NO_MODEL = Need("on the export of a model", lambda run: not run.config.model)
-MASKS = Need("on flow and models", lambda run: run.config.masks)
-NO_EVENTS = Need("on videos and events", lambda run: run.config.format not in ("videos", "events"))
-CSV = Need("on Parquet files", lambda run: not run.config.output.lower().endswith(PARQUET))
+FOREGROUND = Condition(
+    "on {run.model.capabilities.name}", lambda run: run.model.capabilities.predicts_foreground
+)
+MERGING = Condition(
+    "on a model that predicts the object directly", lambda run: run.merges("stills", "videos")
+)
+ANCHORS = Condition(MERGING.otherwise, lambda run: run.merges("videos"))
+MERGER = Condition("without merge.features=backbone", lambda run: run.config.merge.features == "backbone")
+GUIDED_FILTER = Condition(
+    "with this refine.method", lambda run: run.config.refine.method not in ("none", "crf")
+)
+EXAMPLES = Condition("without examples=", lambda run: run.config.examples)
+NEW_MODEL = Condition("because this command trains no model", lambda run: run.config.makes_model)
+TRACKING = Condition("with tracking.uri=none", lambda run: run.config.tracking.uri != "none")
+REPORT = Condition("without a report", lambda run: run.config.report.num_samples)
+TRACKS = Condition("without write_objects=true", lambda run: run.config.write_objects)
+A_MODEL = Condition("on given masks, but only on a model", lambda run: run.config.model)
+TRUE_MASKS = Condition("on the scores of objects and tracks", lambda run: "j_mean" in run.summary)
+NO_TRACKS = Condition("on the scores of tracks", lambda run: "hota" not in run.summary)
+NO_MODEL = Condition("on the export of a model", lambda run: not run.config.model)
+MASKS = Condition("on flow and models", lambda run: run.config.masks)
+NO_EVENTS = Condition("on videos and events", lambda run: run.config.format not in ("videos", "events"))
+CSV = Condition("on Parquet files", lambda run: not run.config.output.lower().endswith(PARQUET))
 
-Table = Mapping[str, Sequence[Need]]
+Table = Mapping[str, Sequence[Condition]]
 """The needs of options, several of which share a row. The name of a section stands for all its options."""
 
 READING = (
@@ -140,7 +148,7 @@ OF_JOBS: Table = {
 }
 
 
-def _of_inference(model: Need) -> Table:
+def _of_inference(model: Condition) -> Table:
     return {
         "input_scales batch_size precision": [model],
         "merge.features refine.method refine.remove_bars": [model, FOREGROUND],
@@ -152,7 +160,7 @@ def _of_inference(model: Need) -> Table:
         "flow refine.use_flow": [model, VIDEOS],
         "merge.method merge.drop_stray_parts": [model, MERGING],
         "merge.backbone merge.height_px": [model, MERGER, MERGING],
-        "merge.drop_full_masks": [model, FOREGROUND, Need(STILLS.otherwise, _sees_stills)],
+        "merge.drop_full_masks": [model, FOREGROUND, Condition(STILLS.otherwise, _sees_stills)],
         "anchor_frames": [model, VIDEOS, ANCHORS],
     }
 
@@ -201,7 +209,7 @@ NEEDS: Mapping[str, Table] = {
         "background": [_formats("cutouts", "web_cutouts")],
         "crop": [
             _formats("cutouts", "web_cutouts"),
-            Need("on videos", lambda run: "videos" not in run.inputs),
+            Condition("on videos", lambda run: "videos" not in run.inputs),
         ],
         "polygons": [_formats("coco", "youtube_vis", "cvat")],
         "hidden": [_formats("tracks")],
@@ -212,7 +220,7 @@ NEEDS: Mapping[str, Table] = {
 }
 
 
-def needs_of(command: str, option: str) -> Sequence[Need]:
+def needs_of(command: str, option: str) -> Sequence[Condition]:
     """Returns the needs of an option with its dotted name. Raises KeyError if the table lacks it."""
     for names, needs in NEEDS[command].items():
         if any(f"{option}.".startswith(f"{name}.") for name in names.split()):

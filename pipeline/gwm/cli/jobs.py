@@ -23,7 +23,7 @@ from requests import RequestException
 import gwm
 import gwm_model
 from gwm.cli.command_line import read_command_line
-from gwm.cli.last_words import result_lines
+from gwm.cli.final_summary import result_lines
 from gwm.cli.places import PATHS, RESULTS, input_of
 from gwm.common.console import inform, print_result, printable, say, say_once, version, without_secrets
 from gwm.common.errors import DONE, FAILED, INTERRUPTED, GwmError

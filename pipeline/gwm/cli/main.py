@@ -270,7 +270,7 @@ def _run_command(name: str, words: list[str], path: str | None, print_config: bo
     """Reads a command's config, runs the command, and shows its result; returns the exit code."""
     from gwm.cli.command_line import read_command_line
     from gwm.cli.effects import warn_of_idle_options
-    from gwm.cli.last_words import show_plan
+    from gwm.cli.final_summary import show_plan
     from gwm.cli.places import input_of, with_keys
 
     if print_config:
@@ -298,7 +298,7 @@ def _run_and_show(command: Callable[[], Mapping[str, Any]], source: str, output:
 
     Only the result goes to stdout, where programs read it. Ray would print its warnings there.
     """
-    from gwm.cli.last_words import is_partial, show_result
+    from gwm.cli.final_summary import is_partial, show_result
 
     began = time.monotonic()
     with getting_ready(), redirect_stdout(sys.stderr):

@@ -26,7 +26,7 @@ def prepare(config: PrepareConfig) -> dict[str, Any]:
     roi.keep_in(job.output)
     if not config.skip_motionless:
         ownership.delete_own_files(job.output.url, [f"{SKIPPED}/"])
-        videos.forget_ledger(job.output)
+        videos.forget_manifest(job.output)
 
     workload = Workload.left_of(job, videos)
     with open_run(job, SharedOptions.of(config), workload) as run:

@@ -29,7 +29,7 @@ from gwm.report.page import Sample
 from gwm.report.training import no_gain_warning, write_training_report
 from gwm.tracking.mlflow_logger import store_again
 from gwm.training.instances import NO_OBJECTS
-from gwm.training.job import Training, begin_training, train_segmenter
+from gwm.training.job import TrainingPlan, begin_training, train_segmenter
 from gwm.training.log import divergence_warning
 from gwm.training.loop import published_state
 
@@ -105,7 +105,7 @@ def validation_scores(
 
 
 def summarise(
-    training: Training,
+    training: TrainingPlan,
     state: TrainingState,
     seconds: float,
     others: Mapping[str, Any],

@@ -58,11 +58,11 @@ class JobRun:
         `grouped` turns the listed inputs into what the first stage takes.
         """
         config: PrepareConfig | SegmentConfig = self.job.config
-        ledger, sent_s, reached = PartWriter(self.job.output.url), -math.inf, 0
+        manifest, sent_s, reached = PartWriter(self.job.output.url), -math.inf, 0
 
         def pending() -> Iterable[Any]:
             """Lists the inputs that the output still lacks. What has failed in this run is not tried again."""
-            ledger.write()
+            manifest.write()
             retry, self.has_planned = config.retry_quarantined and not self.has_planned, True
             known = inputs.take_up(self.job.output, retry=retry)
             self.totals.plan_anew()
@@ -73,7 +73,7 @@ class JobRun:
         try:
             for outcome in self.executor.run(stages, pending):
                 if outcome.entry is not None:
-                    ledger.add(outcome.entry)
+                    manifest.add(outcome.entry)
                     self.progress.forget(outcome.entry.unit)
                 elif outcome.reason:
                     say(
@@ -92,8 +92,8 @@ class JobRun:
                     sent_s = time.monotonic()
                 yield outcome
         finally:
-            ledger.write()
-            inputs.forget_ledger(self.job.output)
+            manifest.write()
+            inputs.forget_manifest(self.job.output)
             self._send_sums()
             self.clocks.wall_s += time.monotonic() - began_s
             self.clocks.cpu_s += time.process_time() - cpu_s

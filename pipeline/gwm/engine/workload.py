@@ -62,7 +62,7 @@ class Workload:
             if job.config.retry_quarantined:
                 return False
             output = Dataset.found(job.output.url) or job.output
-            known = inputs.ledger()
+            known = inputs.manifest()
             if len(known) > MOST_KEPT:  # to list them twice would take longer than Ray does
                 return False
             left = (each for each in inputs.to_do(output, known) if isinstance(each, Input))

@@ -107,4 +107,4 @@ def _grouped(running: JobRun, videos: Iterable[Input | Outcome]) -> Iterable[Inp
 
 
 def _has_budget_left(job: Job[PrepareConfig], videos: JobInputs) -> bool:
-    return job.config.max_frames is not None and bool(videos.clips_allowed(videos.ledger()))
+    return job.config.max_frames is not None and bool(videos.clips_allowed(videos.manifest()))

@@ -31,7 +31,7 @@ class HeldOutFrame(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Comparison:
+class HeldOutComparison:
     """The overlap (0 to 1) of both models' masks with the pseudo-labels, averaged over the held-out videos."""
 
     builtin: float
@@ -62,7 +62,7 @@ def suggested_threshold(scores: Sequence[float | None], margin: float = 0.0) -> 
     return min(MAX_SUGGESTED, math.floor(100 * max(0, np.quantile(known, 1 - KEPT_SHARE) - margin)) / 100)
 
 
-def write_comparison(url: str, comparison: Comparison, frames: Iterable[HeldOutFrame]) -> None:
+def write_comparison(url: str, comparison: HeldOutComparison, frames: Iterable[HeldOutFrame]) -> None:
     """Saves a comparison beside its model, with the images that the report shows."""
     shown = []
     for number, frame in enumerate(frames):
@@ -72,13 +72,13 @@ def write_comparison(url: str, comparison: Comparison, frames: Iterable[HeldOutF
     ownership.write_json(storage.join(url, FILE), asdict(comparison) | {"frames": shown})
 
 
-def read_comparison(url: str) -> Comparison | None:
+def read_comparison(url: str) -> HeldOutComparison | None:
     """Returns the comparison beside a model, or None if it has none. Raises GwmError if it is damaged."""
     if (encoded := storage.read_if_present(path := storage.join(url, FILE))) is None:
         return None
     with parsing(path, "delete it; the model works without it"):
         content = json.loads(encoded)
-        return Comparison(**{name: content[name] for name in Comparison.__slots__})
+        return HeldOutComparison(**{name: content[name] for name in HeldOutComparison.__slots__})
 
 
 def read_held_out_frames(url: str) -> list[HeldOutFrame]:

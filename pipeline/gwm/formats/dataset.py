@@ -32,7 +32,7 @@ from gwm.common.console import Progress, say_once, without_secrets
 from gwm.common.errors import GwmError
 from gwm.common.fingerprint import Scalar
 from gwm.formats import manifest, ownership
-from gwm.formats.input_index import Ledger
+from gwm.formats.input_index import Manifest
 from gwm.formats.manifest import READERS, ShardEntry, shard_entry, unit_of, with_rows
 from gwm.formats.record import (
     FILE,
@@ -157,7 +157,7 @@ class Dataset:
         names = (url.rpartition("/")[2] for url in storage.list_folder(storage.join(self.url, CHUNK_SIZES)))
         return [int(name) for name in names if name.isdecimal() and int(name)]
 
-    def take_up(self, *, retry: bool = False) -> Ledger:
+    def take_up(self, *, retry: bool = False) -> Manifest:
         """Returns an index of the inputs that earlier runs processed, and adds any missing units to the manifest.
 
         Units can be missing after a kill. `retry` clears the quarantine, so that its units are tried again. Units that
@@ -165,14 +165,14 @@ class Dataset:
         """
         if retry:
             ownership.delete_all(self._quarantine_urls())
-        return Ledger(rows=self._updated_rows())
+        return Manifest(rows=self._updated_rows())
 
-    def read_ledger(self, *, retry: bool = False) -> Ledger:
+    def read_manifest(self, *, retry: bool = False) -> Manifest:
         """Returns the index that `take_up` would, and writes nothing."""
         folders = self._folders(has_quarantine=not retry)
-        return Ledger(rows=chain(self._known_rows(folders), self._new_rows(folders, deletes=False)))
+        return Manifest(rows=chain(self._known_rows(folders), self._new_rows(folders, deletes=False)))
 
-    def rewrite_ledger(self) -> None:
+    def rewrite_manifest(self) -> None:
         """Compacts the manifest (the index of finished work) into one file, dropping the rows of deleted work units."""
         deque(self._updated_rows(merges=True), maxlen=0)
 
@@ -270,7 +270,7 @@ class Dataset:
             contents |= {e.source: e.content for e in manifest.entries_of(rows.take(new)) if e.is_video}
         return contents
 
-    def remove(self, inputs: Mapping[str, Collection[int] | None], known: Ledger | None = None) -> None:
+    def remove(self, inputs: Mapping[str, Collection[int] | None], known: Manifest | None = None) -> None:
         """Removes inputs from the output. `inputs` maps units to the hashes of image names, or to None for all.
 
         A shard that keeps some rows is rewritten atomically, so these are never missing. `known` gives their stamps.
@@ -279,7 +279,7 @@ class Dataset:
             left = filter(None, threads.map(self._remove, inputs.keys(), inputs.values()))
             manifest.write_part(self.url, [*(left if known is None else map(known.stamped, left))])
 
-    def record_stamps(self, known: Ledger) -> None:
+    def record_stamps(self, known: Manifest) -> None:
         """Saves the new storage versions of files that were only copied or touched, so reruns need not reread them."""
         sizes, writer = known.take_restamped(), manifest.PartWriter(self.url)
         for rows in manifest.newest_rows(self.url) if sizes else ():

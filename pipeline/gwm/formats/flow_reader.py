@@ -364,7 +364,7 @@ class FrameReader:
         chunks = (group.column(place) for place in range(group.num_columns))
         wanted = [chunk for chunk in chunks if chunk.path_in_schema.partition(".")[0] in columns]
         start, stop = _start(wanted[0]), _start(wanted[-1]) + wanted[-1].total_compressed_size
-        file = pq.ParquetFile(_Part(storage.read_bytes(url, start, stop), start), metadata=footer)
+        file = pq.ParquetFile(_ByteRange(storage.read_bytes(url, start, stop), start), metadata=footer)
         return file.read_row_group(number, columns=columns, use_threads=False)
 
 
@@ -386,7 +386,7 @@ def _start(column: pq.ColumnChunkMetaData) -> int:
     return int(column.dictionary_page_offset if column.has_dictionary_page else column.data_page_offset)
 
 
-class _Part(BytesIO):
+class _ByteRange(BytesIO):
     """A byte range of a file, starting at `start`, that is addressed by the whole file's offsets."""
 
     def __init__(self, data: bytes, start: int):

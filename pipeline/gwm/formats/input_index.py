@@ -36,14 +36,14 @@ class Held(NamedTuple):
 
     entry: ShardEntry
     is_current: bool
-    """Whether the unit holds the file's current version, judged by size, and after `Ledger.verify` by checksum."""
+    """Whether the unit holds the file's current version, judged by size, and after `Manifest.verify` by checksum."""
     has_error: bool
     """Whether the input is an image for which no mask could be made."""
     place: int
-    """The record's position in the index, for `Ledger.not_found`."""
+    """The record's position in the index, for `Manifest.not_found`."""
 
 
-class Ledger:
+class Manifest:
     """Looks up, by name and size, which input files an output has processed. It scales to hundreds of millions."""
 
     def __init__(

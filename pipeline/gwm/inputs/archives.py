@@ -40,7 +40,7 @@ SAMPLES_COMPARED = 32
 """The number of extra samples that a partial listing reads, to see which fields a tar's samples have."""
 
 
-class Entry(NamedTuple):
+class ArchiveEntry(NamedTuple):
     """An image or a video in an archive."""
 
     position: int
@@ -55,7 +55,7 @@ class Entry(NamedTuple):
 class Index:
     """The listing of an archive's images and videos."""
 
-    entries: list[Entry] = field(default_factory=list)
+    entries: list[ArchiveEntry] = field(default_factory=list)
     damage: str = ""
     """A description of the damage that kept part of the archive from being listed; empty if there is none."""
     seek_cost: int = 1
@@ -68,7 +68,7 @@ class Index:
     """The positions of the metadata files among the members, by their names."""
     paths_elsewhere: Sequence[str] = ()
     """The file paths in a Parquet file whose rows may refer to files instead of holding their bytes."""
-    images: Sequence[Entry] = ()
+    images: Sequence[ArchiveEntry] = ()
     """All images of a tar or zip, in any field, because they may be video frames."""
 
 
@@ -86,8 +86,8 @@ def split_field(name: str) -> tuple[str, str]:
 
 
 def one_of_each_sample(
-    entries: Sequence[Entry], tar_field: str | None, described: Collection[str] = ()
-) -> tuple[list[Entry], list[str]]:
+    entries: Sequence[ArchiveEntry], tar_field: str | None, described: Collection[str] = ()
+) -> tuple[list[ArchiveEntry], list[str]]:
     """Picks one image or video per WebDataset sample of a tar, by decode.tar_field. Returns them, and user notes.
 
     `described` has the stems of the JSON files. Images that each have their own JSON file count as separate samples.
@@ -167,7 +167,7 @@ class _Samples:
         self._fields: dict[str, dict[str, list[dict[str, object]]]] = {}
         """The values by the sample or stem that they describe, then by sidecar file, of which a name may recur."""
         self.metadata: dict[str, int] = {}
-        self.found: list[tuple[Entry, str]] = []
+        self.found: list[tuple[ArchiveEntry, str]] = []
         self.described = set[str]()
         """The stems of the JSON files."""
         self.notes: dict[str, None] = {}
@@ -180,7 +180,7 @@ class _Samples:
 
     def add(
         self, position: int, given: str, size_bytes: int, opened: Callable[[], IO[bytes]]
-    ) -> Entry | None:
+    ) -> ArchiveEntry | None:
         """Adds an archive member; returns it if it is an image or video. Other files are read for `keep_columns`."""
         name = clean_name(given)
         sample, ending = split_field(name)
@@ -188,7 +188,7 @@ class _Samples:
             return None
         if kind := KINDS.get(suffix_of(name)):
             key = given[: len(given) - len(ending) - 1] if self._keys_are_stems else given
-            self.found.append((Entry(position, name, kind, printable(key)), sample))
+            self.found.append((ArchiveEntry(position, name, kind, printable(key)), sample))
             return self.found[-1][0]
         stem, suffix = posixpath.splitext(name)
         if posixpath.basename(name) in METADATA_NAMES:
@@ -222,7 +222,7 @@ class _Samples:
         fields = {**(fields if isinstance(fields, dict) else {}), name: text}
         return {each: fields[each] for each in self._keep if each in fields}
 
-    def entries(self) -> list[Entry]:
+    def entries(self) -> list[ArchiveEntry]:
         """Returns the images and videos, with metadata from their own sidecar files or their WebDataset sample.
 
         `ball.json` describes `ball.jpg` and `ball.depth.png`, but not a `ball.1.jpg` next to them. Where names recur,
@@ -231,7 +231,7 @@ class _Samples:
         plain = {sample for entry, sample in self.found if posixpath.splitext(entry.name)[0] == sample}
         in_all, seen = Counter(entry.name for entry, _ in self.found), Counter[str]()
 
-        def columns(entry: Entry, sample: str) -> Columns:
+        def columns(entry: ArchiveEntry, sample: str) -> Columns:
             stem = posixpath.splitext(entry.name)[0]
             is_other = sample in plain and (
                 stem in self.described or NUMBERED.search(split_field(entry.name)[1])

@@ -20,7 +20,7 @@ import pyarrow as pa
 from gwm.common.console import split_mark, without_secrets
 from gwm.common.errors import BadUrlError, GwmError, ProxyError, UnitError, as_reason
 from gwm.config import DecodeLimits
-from gwm.inputs.archives import ALL_FIELDS, BROKEN, Entry, Index, TarReader, ZipReader, split_field
+from gwm.inputs.archives import ALL_FIELDS, BROKEN, ArchiveEntry, Index, TarReader, ZipReader, split_field
 from gwm.inputs.kinds import (
     A_SUFFIX,
     ARCHIVE_SUFFIXES,
@@ -150,7 +150,7 @@ def _inspected(url: str, inspect: Callable[[BinaryIO], bool | None]) -> bool | N
         return inspect(file)
 
 
-def _with_stacks(reader: Reader, index: Index, tiff_axes: str | None) -> Iterator[Entry]:
+def _with_stacks(reader: Reader, index: Index, tiff_axes: str | None) -> Iterator[ArchiveEntry]:
     """Yields an archive's entries, with the multi-page TIFFs of a tar or zip marked as videos."""
     for entry in index.entries:
         has_pages = False
@@ -309,7 +309,7 @@ def _keep_one_resolution(index: Index) -> None:
         ]
 
 
-def _videos_among(index: Index, *, is_told: bool) -> tuple[dict[str, list[Entry]], set[str]]:
+def _videos_among(index: Index, *, is_told: bool) -> tuple[dict[str, list[ArchiveEntry]], set[str]]:
     """The frames of each video in an archive, and the names of its annotations."""
     by_name = {entry.name: entry for entry in index.images}
     annotations = annotation_members(by_name)
@@ -357,7 +357,7 @@ def frames_in_archive(url: str) -> list[str]:
 
 
 @lru_cache(maxsize=1)  # an archive may hold a thousand videos
-def _frames_in(reader: Reader) -> dict[str, list[Entry]]:
+def _frames_in(reader: Reader) -> dict[str, list[ArchiveEntry]]:
     return _videos_among(reader.index((), None, ALL_FIELDS), is_told=True)[0]
 
 

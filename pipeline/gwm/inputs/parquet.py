@@ -11,7 +11,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from gwm.common.errors import UnitError
-from gwm.inputs.archives import Entry, Index, clean_name
+from gwm.inputs.archives import ArchiveEntry, Index, clean_name
 from gwm.inputs.columns import KEY, kept, plain
 from gwm.inputs.kinds import FIRST_BYTES, KINDS, Kind, kind_by_content, suffix_of
 
@@ -140,7 +140,7 @@ class ParquetReader:
             name = clean_name(str(path or key or number).rpartition("/")[2]) or str(number)
             name += "" if suffix_of(name) in KINDS else suffix
             key = None if key is None else str(key)
-            entries.append(Entry(number, folder + name, KINDS[suffix_of(name)], key, kept(row, keep)))
+            entries.append(ArchiveEntry(number, folder + name, KINDS[suffix_of(name)], key, kept(row, keep)))
         elsewhere = paths if paths and self._lacks_bytes(column) else []
         return Index(
             entries=entries, seek_cost=max(self._sizes, default=1), paths_elsewhere=elsewhere, notes=notes

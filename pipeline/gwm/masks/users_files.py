@@ -27,7 +27,7 @@ def check_files_of_inputs(job: Job[SegmentConfig], inputs: JobInputs) -> None:
     folders = {output: ".mp4"} if job.config.write_files else {}
     if job.config.cutouts:
         folders[storage.join(output, CUTOUTS)] = ".mov"
-    if not folders or len(finished := inputs.ledger()) > MOST_KEPT:
+    if not folders or len(finished := inputs.manifest()) > MOST_KEPT:
         return
     existing = {url for url in storage.list_files(output) if url.lower().endswith(SUFFIXES)}
     if not existing:

@@ -15,8 +15,8 @@ from gwm.inputs.sandbox import allow_more_time
 from gwm.media.ffmpeg.index import FPS, SLOWEST_BYTES_PER_S, VideoIndex, numbered
 from gwm_model.decoding import UnreadableImageError, tiff_errors, tiff_original
 from gwm_model.images import Image
-from gwm_model.tiff.layout import Frame, Layout
-from gwm_model.tiff.pixels import Picture
+from gwm_model.tiff.layout import Frame, TiffLayout
+from gwm_model.tiff.pixels import TiffFrame
 from gwm_model.tiff.reader import TiffReader
 
 
@@ -29,7 +29,7 @@ class Stack:
         with self._errors():
             self._reader = TiffReader(file, max_pixels_here())
 
-    def layout(self) -> Layout:
+    def layout(self) -> TiffLayout:
         """Finds the frames, and allows the time that reading the whole file may take."""
         allow_more_time(self._file.seek(0, os.SEEK_END) / SLOWEST_BYTES_PER_S)
         with self._errors():
@@ -53,7 +53,7 @@ class Stack:
             notes=[f"gwm: {note}." for note in layout.notes],
         )
 
-    def picture(self, frame: Frame) -> Picture:
+    def picture(self, frame: Frame) -> TiffFrame:
         """Decodes a frame to the values that the file stores."""
         with self._errors():
             return self._reader.read(frame)

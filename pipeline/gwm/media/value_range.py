@@ -23,7 +23,7 @@ from gwm.io import storage
 from gwm.media.stacks import Stack
 from gwm_model.decoding import AS_STORED, PNG_MARK, TIFF_MARK, UnreadableImageError, first_tiff_picture
 from gwm_model.images import anchor_positions
-from gwm_model.tiff.pixels import Picture
+from gwm_model.tiff.pixels import TiffFrame
 from gwm_model.value_range import FAR_BEYOND, Values, common_range, exceeds, thinned, values_of
 
 FRAMES_MEASURED = 5
@@ -58,7 +58,7 @@ class Measured:
         return self.values[0][0]
 
 
-def _measured(url: str, pictures: Iterable[Picture]) -> Measured | None:
+def _measured(url: str, pictures: Iterable[TiffFrame]) -> Measured | None:
     """Measures an input's frames with more than 8 bits; returns None if none of them has data."""
     frames = []
     for picture in pictures:
@@ -90,7 +90,7 @@ def _measured_video(url: str) -> Measured | None:
         if not is_tiff(file):
             with open_stream(url, file) as opened:
                 frames = sampled_values(*opened, FRAMES_MEASURED)
-                return _measured(url, (Picture(values=frame) for frame in frames))
+                return _measured(url, (TiffFrame(values=frame) for frame in frames))
         with closing(Stack(url, file)) as stack:
             return _measured_stack(url, stack)
 
@@ -115,7 +115,7 @@ def _measured_images(urls: Sequence[str]) -> list[Measured]:
     return [measured for measured in found if measured is not None]
 
 
-def _stored_pictures(url: str) -> Iterator[Picture]:
+def _stored_pictures(url: str) -> Iterator[TiffFrame]:
     """Yields an image with the values that it stores, unless it is unreadable or a PNG of 8 bits."""
     with suppress(GwmError, UnitError, UnreadableImageError, cv2.error):  # a stage reports these
         whole = image_bytes(url) if is_web(url) or member_at(url) else None
@@ -126,7 +126,7 @@ def _stored_pictures(url: str) -> Iterator[Picture]:
         if TIFF_MARK.match(encoded):
             yield first_tiff_picture("", encoded, max_pixels_here(), tiff_axes_here())
         elif (image := cv2.imdecode(np.frombuffer(encoded, np.uint8), AS_STORED)) is not None:
-            yield Picture(values=image)
+            yield TiffFrame(values=image)
 
 
 def _values_of_objects(urls: Sequence[str], dtype: str, black: float, white: float) -> list[Values]:

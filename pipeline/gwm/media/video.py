@@ -23,7 +23,7 @@ from gwm.inputs.tiff import is_tiff
 from gwm.io import storage
 from gwm.media.ffmpeg.index import PLAIN, Look, VideoIndex, first_look, numbered, probe_file
 from gwm.media.ffmpeg.pixels import upright
-from gwm.media.ffmpeg.streams import Place, Reader, errors_of, open_stream
+from gwm.media.ffmpeg.streams import Reader, SeekPoint, errors_of, open_stream
 from gwm.media.stacks import Stack
 from gwm_model.tiff.layout import Frame
 
@@ -139,7 +139,7 @@ def decode_frames(
 ) -> list[Frames]:
     """Decodes the frames at the ascending timestamps `pts` once, and returns them upright at each of `sizes_px`.
 
-    The `seek_*` arguments and `checksums` give each frame's `Place`, and `tiff_frames` its pages in a TIFF stack. A
+    The `seek_*` arguments and `checksums` give each frame's `SeekPoint`, and `tiff_frames` its pages in a TIFF stack. A
     fourth channel is alpha. Raises UnitError if the file's `version` has changed, or if a frame cannot be decoded,
     unless `skip_broken` omits it.
 
@@ -151,7 +151,7 @@ def decode_frames(
         return sizes
     frames = list(zip(*sizes, strict=True))
     counted = (column or repeat(None) for column in (seek_dts, seek_bytes, checksums))
-    places = [*map(Place, pts, seek_pts, *counted)]
+    places = [*map(SeekPoint, pts, seek_pts, *counted)]
     following = [*seek_pts[1:], -math.inf if keep_open else math.inf]
     with errors_of(url), ExitStack() as cleanup:
         cleanup.callback(close_video)
@@ -202,7 +202,7 @@ class _Video:
         last = set(range(max(0, len(pts) - HELD_FRAMES), len(pts))) - set(missing)
         self._held = {pts[i]: [size.copy() for size in frames[i]] for i in last}
 
-    def read(self, place: Place, frame: Sizes, next_seek_pts: float) -> bool:
+    def read(self, place: SeekPoint, frame: Sizes, next_seek_pts: float) -> bool:
         """Decodes the frame at `place` into the arrays in `frame`, one per output size. Returns whether it exists."""
         if place.pts in self._held:
             for size, held in zip(frame, self._held[place.pts], strict=True):

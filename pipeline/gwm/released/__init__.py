@@ -371,7 +371,7 @@ def indexed_objects(row: MaskRow) -> npt.NDArray[np.uint8]:
 
 
 def by_size(url: str) -> dict[tuple[str, int], ShardEntry]:
-    """All that the ledger knows, by unit and size: a shard that was written anew is another one."""
+    """All that the manifest knows, by unit and size: a shard that was written anew is another one."""
     return {(entry.unit, entry.num_bytes): entry for entry in read_parts(url)}
 
 

@@ -89,7 +89,7 @@ class ScoreTables:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Failure:
+class FailedInput:
     """An input without a result, and why."""
 
     source: str
@@ -130,7 +130,7 @@ class Report:
     """The section with video timelines, if any. Its `template` attribute names the template that renders it."""
     scores: ScoreTables | None = None
     losses: Curve | None = None
-    failures: Sequence[Failure] = ()
+    failures: Sequence[FailedInput] = ()
     num_failures: int = 0
     """The total number of failures, which may be more than `failures` lists."""
     commands: Sequence[Mapping[str, Any]] = ()

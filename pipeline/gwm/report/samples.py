@@ -13,7 +13,7 @@ from gwm.formats.model import read_typical
 from gwm.io import storage
 from gwm.io.listing import in_order
 from gwm.media.legend import Colour
-from gwm.report.page import Failure, Sample
+from gwm.report.page import FailedInput, Sample
 from gwm_model.images import anchor_positions
 
 MOST_RANKED = 400
@@ -111,31 +111,31 @@ def mask_to_draw(row: MaskRow, inputs: Inputs, legend: Mapping[str, Colour] | No
     )
 
 
-def quarantined_units(dataset: Dataset) -> list[Failure]:
+def quarantined_units(dataset: Dataset) -> list[FailedInput]:
     """Returns the first MAX_LISTED failed units of work, each with its reason, for the report."""
     urls = islice(storage.list_files(storage.join(dataset.url, "quarantine")), MAX_LISTED)
     return list(in_order(_read_record, urls, READERS))
 
 
-def _read_record(url: str) -> Failure:
+def _read_record(url: str) -> FailedInput:
     try:
         record = storage.read_json(url)
-        return Failure(**{name: str(record[name]) for name in ("source", "stage", "reason")})
+        return FailedInput(**{name: str(record[name]) for name in ("source", "stage", "reason")})
     except (ValueError, KeyError, TypeError, RecursionError):
-        return Failure(source=url, stage="", reason="this quarantine record is damaged")
+        return FailedInput(source=url, stage="", reason="this quarantine record is damaged")
 
 
-def images_without_mask(dataset: Dataset, entries: Sequence[ShardEntry] | None = None) -> list[Failure]:
+def images_without_mask(dataset: Dataset, entries: Sequence[ShardEntry] | None = None) -> list[FailedInput]:
     """Returns the first MAX_LISTED images and frames that have an error instead of a mask."""
     units = (entry.unit for entry in entries or dataset.entries() if entry.num_errors)
     found = in_order(partial(_errors_of, dataset), islice(units, MAX_LISTED), READERS)
     return list(islice(chain.from_iterable(found), MAX_LISTED))
 
 
-def _errors_of(dataset: Dataset, unit: str) -> list[Failure]:
+def _errors_of(dataset: Dataset, unit: str) -> list[FailedInput]:
     rows = dataset.read_shard(unit, ["source", "frame_index", "error"]).to_pylist()
     return [
-        Failure(
+        FailedInput(
             source=Sample(name=row["source"], frame_index=row["frame_index"]).title,
             stage="load_chunk",
             reason=row["error"],

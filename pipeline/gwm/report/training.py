@@ -7,7 +7,7 @@ from typing import Any
 from gwm.common.console import counted, version
 from gwm.common.fingerprint import digest
 from gwm.config import DecodeLimits, TrainConfig
-from gwm.formats.comparison import KEPT_SHARE, MASKS, MAX_SUGGESTED, Comparison, read_held_out_frames
+from gwm.formats.comparison import KEPT_SHARE, MASKS, MAX_SUGGESTED, HeldOutComparison, read_held_out_frames
 from gwm.formats.instance_record import PICTURES, InstanceRecord, picture_urls, read_instance_record
 from gwm.io import storage
 from gwm.report.curves import History, history_curve
@@ -38,7 +38,7 @@ def validation_measure(validation: Mapping[str, Any]) -> str:
     return "AP50" if "objects" in validation else "J"
 
 
-def no_gain_warning(comparison: Comparison | None, validation: Mapping[str, Any] | None) -> str:
+def no_gain_warning(comparison: HeldOutComparison | None, validation: Mapping[str, Any] | None) -> str:
     """Returns a warning if training did not measurably help, else "". Ground truth decides if there is any."""
     if validation is not None:
         trained, builtin = validation["trained"], validation["builtin"]
@@ -60,7 +60,7 @@ def no_gain_warning(comparison: Comparison | None, validation: Mapping[str, Any]
 def write_training_report(
     config: TrainConfig,
     summary: Mapping[str, Any],
-    comparison: Comparison | None,
+    comparison: HeldOutComparison | None,
     history: History,
     samples: Sequence[Sample] = (),
 ) -> None:
@@ -93,7 +93,7 @@ def write_training_report(
 def _blocks(
     config: TrainConfig,
     summary: Mapping[str, Any],
-    comparison: Comparison | None,
+    comparison: HeldOutComparison | None,
     history: History,
     validated: Sequence[Sample],
 ) -> Iterator[Block]:
@@ -169,7 +169,7 @@ def held_out_samples(model: str) -> list[Sample]:
     ]
 
 
-def _comparison_block(comparison: Comparison | None, validation: Mapping[str, Any] | None) -> Block:
+def _comparison_block(comparison: HeldOutComparison | None, validation: Mapping[str, Any] | None) -> Block:
     rows, notes = [], []
     if validation is not None and "objects" in validation:
         builtin, trained = (validation["objects"][name] for name in ("builtin", "trained"))
@@ -212,7 +212,7 @@ def _comparison_block(comparison: Comparison | None, validation: Mapping[str, An
     return Block(title="Did training help?", text=" ".join(notes), header=header, rows=rows)
 
 
-def _more_videos_block(comparison: Comparison) -> Block:
+def _more_videos_block(comparison: HeldOutComparison) -> Block:
     (_, quarter), (_, half), (num_videos, whole) = comparison.by_num_videos
     title = "Would more videos help?"
     if min(num_videos, len(comparison.videos)) < FEW_VIDEOS:
@@ -241,7 +241,9 @@ def _more_videos_block(comparison: Comparison) -> Block:
     )
 
 
-def _worst_videos_block(comparison: Comparison | None, agreements: Mapping[str, float]) -> Iterator[Block]:
+def _worst_videos_block(
+    comparison: HeldOutComparison | None, agreements: Mapping[str, float]
+) -> Iterator[Block]:
     title = "Videos that fit worst"
     if comparison is not None:
         worst = sorted(comparison.videos.items(), key=lambda video: video[1][1])[:VIDEOS_LISTED]

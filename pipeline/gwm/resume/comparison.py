@@ -9,7 +9,7 @@ from typing import Literal
 import numpy as np
 
 from gwm.common.errors import GwmError, UnitError
-from gwm.formats.input_index import Held, Ledger, Places
+from gwm.formats.input_index import Held, Manifest, Places
 from gwm.formats.manifest import ShardEntry
 from gwm.inputs.files import present
 from gwm.inputs.kinds import Source
@@ -25,30 +25,30 @@ def name_below(url: str, root: str) -> str:
     return posixpath.basename(root) if url == root else storage.path_from(url, root)
 
 
-def was_video(ledger: Ledger, root: str, folder: str, pictures: Sequence[str]) -> bool | None:
+def was_video(manifest: Manifest, root: str, folder: str, pictures: Sequence[str]) -> bool | None:
     """Whether an earlier run read this folder of images as a video; None if the folder is new."""
-    if ledger.knows(name_below(folder, root)):
+    if manifest.knows(name_below(folder, root)):
         return True
-    return False if len(ledger) and any(ledger.knows(name_below(url, root)) for url in pictures) else None
+    return False if len(manifest) and any(manifest.knows(name_below(url, root)) for url in pictures) else None
 
 
-class Comparison:
+class ResultMatcher:
     """Finds the results of inputs that are named relative to `root`, and remembers which results it has found."""
 
-    def __init__(self, ledger: Ledger, root: str) -> None:
-        self._ledger, self._root, self._was_found = ledger, root, np.zeros(len(ledger), np.bool_)
+    def __init__(self, manifest: Manifest, root: str) -> None:
+        self._manifest, self._root, self._was_found = manifest, root, np.zeros(len(manifest), np.bool_)
 
     def sift(self, sources: Sequence[Source]) -> tuple[Places, list[Source]]:
         """Verifies inputs; returns the index positions of the images with just one, current mask, and all others."""
-        self._ledger.verify(sources)
-        places = self._ledger.plain_places([s.name for s in sources], [s.size_bytes for s in sources])
+        self._manifest.verify(sources)
+        places = self._manifest.plain_places([s.name for s in sources], [s.size_bytes for s in sources])
         places[[source.kind != "image" for source in sources]] = -1
         self._was_found[places[places >= 0]] = True
         return places[places >= 0], [sources[number] for number in np.flatnonzero(places < 0).tolist()]
 
     def results_of(self, source: Source) -> list[tuple[Held, Outdated | None]]:
         """Returns the work units of a verified input, the best first, each with the reason if it is outdated."""
-        held = self._ledger.find(source.name, source.size_bytes)
+        held = self._manifest.find(source.name, source.size_bytes)
         held.sort(key=lambda unit: (not unit.is_current, not unit.entry.is_done, unit.has_error))
         results: list[tuple[Held, Outdated | None]] = []
         for unit in held:
@@ -71,8 +71,8 @@ class Comparison:
 
     def not_found(self) -> Iterator[tuple[ShardEntry, set[int]]]:
         """Yields each work unit with inputs that were not looked up, and the hashes of their names."""
-        return self._ledger.not_found(self._was_found)
+        return self._manifest.not_found(self._was_found)
 
     @cached_property
     def _has_stills(self) -> bool:
-        return any(not entry.video_units for entry in self._ledger.entries)
+        return any(not entry.video_units for entry in self._manifest.entries)

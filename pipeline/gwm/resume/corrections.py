@@ -9,7 +9,7 @@ import pyarrow.parquet as pq
 from gwm.common.console import say_once
 from gwm.common.errors import GwmError
 from gwm.formats.dataset import Dataset
-from gwm.formats.input_index import Ledger
+from gwm.formats.input_index import Manifest
 from gwm.formats.manifest import READERS, ShardEntry, shard_entry, write_part
 from gwm.formats.masks import ROW_FIELDS
 from gwm.inputs.columns import KEY, column_of, misfit_notes
@@ -19,7 +19,7 @@ from gwm.io.listing import in_order
 
 
 def correct_rows(
-    output: Dataset, shards: Sequence[tuple[ShardEntry, Sequence[Source]]], known: Ledger
+    output: Dataset, shards: Sequence[tuple[ShardEntry, Sequence[Source]]], known: Manifest
 ) -> None:
     """Corrects the rows of these inputs in their shards, and then records in the manifest that they are up to date."""
     entries = in_order(lambda shard: corrected_shard(output, *shard), shards, READERS)

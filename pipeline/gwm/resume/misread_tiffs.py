@@ -14,7 +14,7 @@ from gwm.common.errors import UnitError
 from gwm.config import DecodeLimits
 from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
-from gwm.formats.input_index import Ledger
+from gwm.formats.input_index import Manifest
 from gwm.formats.manifest import FOLDER, READERS, name_digest
 from gwm.formats.record import TiffCheck
 from gwm.inputs.files import open_input, present, read_contents
@@ -29,7 +29,7 @@ from gwm.io.listing import in_order
 from gwm.media.ffmpeg.index import SLOWEST_BYTES_PER_S
 from gwm_model.images import anchor_positions
 from gwm_model.tiff.axes import MAX_BLENDED_CHANNELS
-from gwm_model.tiff.layout import Frame, Layout, read_layout
+from gwm_model.tiff.layout import Frame, TiffLayout, read_layout
 from gwm_model.tiff.no_data import stated_no_data
 from gwm_model.tiff.opacity import marked_band
 from gwm_model.tiff.pages import page_at
@@ -68,11 +68,11 @@ class MisreadTiffs:
         self._is_misread: dict[str, bool] = {}
         """The inputs that this run has checked, but not yet recorded as checked."""
 
-    def mark_outdated(self, sources: Sequence[Source], ledger: Ledger) -> None:
-        """Marks the misread ones among these inputs as changed in `ledger`, so that they count as replaced files."""
+    def mark_outdated(self, sources: Sequence[Source], manifest: Manifest) -> None:
+        """Marks the misread ones among these inputs as changed in `manifest`, so that they count as replaced files."""
         doubtful = [source for source in sources if self._is_unchecked(source)]
         new = [source for source in doubtful if source.name not in self._is_misread]
-        suspects = [source for source in new if self._may_have_tiffs(source, ledger)]
+        suspects = [source for source in new if self._may_have_tiffs(source, manifest)]
         due = [(source, self._due_checks(source.name)) for source in suspects]
         answers = each_sandboxed(self._limits, _fails_a_check, due, self._limits, num_threads=NUM_SANDBOXES)
         self._is_misread |= dict.fromkeys((source.name for source in new), False)
@@ -83,7 +83,7 @@ class MisreadTiffs:
                 self._is_misread[source.name] = answer
         for source in doubtful:
             if self._is_misread.get(source.name):
-                ledger.mark_changed(source.name)
+                manifest.mark_changed(source.name)
 
     def record(self, sources: Sequence[Source]) -> None:
         """Records that these inputs are checked. Call it once the results of the misread ones are removed."""
@@ -110,11 +110,11 @@ class MisreadTiffs:
     def _due_checks(self, name: str) -> list[TiffCheck]:
         return [check for check in self._checks if _digest(name, check) not in self._checked]
 
-    def _may_have_tiffs(self, source: Source, ledger: Ledger) -> bool:
+    def _may_have_tiffs(self, source: Source, manifest: Manifest) -> bool:
         """Whether an input has results, which may be those of TIFFs."""
         if source.kind != "archive":
-            return ledger.knows(source.name)
-        entries = ledger.current(source)
+            return manifest.knows(source.name)
+        entries = manifest.current(source)
         names = [entry.source for entry in entries]
         of_stills = [entry for entry in entries if entry.num_rows and not entry.is_video]
         for position in anchor_positions(len(of_stills), SHARDS_SAMPLED):
@@ -188,7 +188,7 @@ def _opened(url: str, source: Source) -> Iterator[BinaryIO]:
         yield file
 
 
-def _were_frames_misjudged(tiff: TiffFile, layout: Layout, page: TiffPage) -> bool:
+def _were_frames_misjudged(tiff: TiffFile, layout: TiffLayout, page: TiffPage) -> bool:
     """Whether a file has other frames if its axes are believed, its first image is its main one, and so on."""
     first = tiff.pages.first
     planes = [plane for frame in layout.frames for channel in frame for plane in channel]
@@ -236,7 +236,7 @@ def _was_opacity_misjudged(reader: TiffReader, frames: Iterable[Frame]) -> bool:
     return False
 
 
-def _were_axes_or_bands_ignored(tiff: TiffFile, layout: Layout, page: TiffPage) -> bool:
+def _were_axes_or_bands_ignored(tiff: TiffFile, layout: TiffLayout, page: TiffPage) -> bool:
     """Whether a file has other frames or pixels if OpenCV decodes each of its pages as a frame."""
     if not layout.is_page_by_page or page.offset != tiff.pages.first.offset:
         return True

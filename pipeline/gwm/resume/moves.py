@@ -16,7 +16,7 @@ from gwm.common.errors import GwmError, UnitError
 from gwm.common.fingerprint import Scalar, digest
 from gwm.config import DecodeLimits
 from gwm.formats.dataset import Dataset
-from gwm.formats.input_index import Ledger
+from gwm.formats.input_index import Manifest
 from gwm.formats.record import INPUTS, DatasetRecord, read_record, update_record
 from gwm.inputs.checksums import UNKNOWN, checksum
 from gwm.inputs.files import READ_AT_ONCE, present, with_size
@@ -34,12 +34,12 @@ LEVELS = 3
 
 
 def follow_move(
-    output: Dataset, spec: str, limits: DecodeLimits, ledger: Callable[[], Ledger], *, writes: bool = True
+    output: Dataset, spec: str, limits: DecodeLimits, manifest: Callable[[], Manifest], *, writes: bool = True
 ) -> Dataset:
     """Returns the output dataset, with its input folder updated if `spec` names the same files in a new location."""
     if not output.root or is_web(spec) or without_secrets(storage.absolute(spec)) == output.record.inputs:
         return output
-    if (folder := input_root(spec)) == output.root or not len(known := ledger()):
+    if (folder := input_root(spec)) == output.root or not len(known := manifest()):
         return output
     with suppress(GwmError):  # of another storage
         if known.entries.has_source_in(f"{storage.path_from(folder, output.root)}/"):
@@ -74,7 +74,7 @@ def with_inputs_nearby(output: Dataset) -> Dataset:
     if not output.root or not storage.is_local(output.root) or storage.exists(output.root):
         return output
     roots = [root for root in dict.fromkeys(_places_near(output.url, output.root)) if _is_there(root)]
-    known = Ledger(rows=output.rows() if roots else ())
+    known = Manifest(rows=output.rows() if roots else ())
     for root in roots:
         if _are_same([(name, storage.follow(root, name)) for name in _some_names(known)], known, output.root):
             return _moved(output, root)
@@ -168,7 +168,7 @@ def _places_near(place: str, former: str) -> Iterator[str]:
             return
 
 
-def _some_names(known: Ledger) -> list[str]:
+def _some_names(known: Manifest) -> list[str]:
     entries = (known.entries[place] for place in anchor_positions(len(known.entries), NUM_COMPARED))
     names = (
         entry.input_name if entry.video_units else entry.source.partition(" to ")[0] for entry in entries
@@ -176,13 +176,13 @@ def _some_names(known: Ledger) -> list[str]:
     return [*dict.fromkeys(name for name in names if known.knows(name))]
 
 
-def _are_same(pairs: Iterable[tuple[str, str]], known: Ledger, former_root: str) -> bool:
+def _are_same(pairs: Iterable[tuple[str, str]], known: Manifest, former_root: str) -> bool:
     """Whether most existing files at these URLs have the size and checksum that earlier runs stored for their names."""
     answers = [*in_order(lambda pair: _is_same(*pair, known, former_root), dict(pairs).items())]
     return answers.count(True) > answers.count(False)
 
 
-def _is_same(name: str, url: str, known: Ledger, former_root: str) -> bool | None:
+def _is_same(name: str, url: str, known: Manifest, former_root: str) -> bool | None:
     """Whether the file at `url` has the size and checksum that earlier runs stored for `name`; None if missing."""
     if is_web(url):
         return True

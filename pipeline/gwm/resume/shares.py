@@ -15,7 +15,7 @@ import numpy as np
 from gwm.common.console import counted, say_once
 from gwm.common.errors import UnitError
 from gwm.config import PrepareConfig
-from gwm.formats.input_index import Ledger
+from gwm.formats.input_index import Manifest
 from gwm.formats.manifest import name_hash
 from gwm.inputs.checksums import MD5, SAMPLE_BYTES, UNKNOWN, checksum, checksum_of_bytes
 from gwm.inputs.files import present, with_size
@@ -34,7 +34,7 @@ FINEST_STEP = 16
 
 
 @dataclass(frozen=True, slots=True)
-class Recordings:
+class RecordingGroups:
     """Which inputs show the same recording. An input that is not named here is a recording of its own."""
 
     copies: Mapping[str, str] = field(default_factory=dict)
@@ -43,14 +43,14 @@ class Recordings:
     """The inputs that have their recording in common with others, each with its name."""
 
     @staticmethod
-    def of(sources: Sequence[Source], ledger: Ledger, checksums: dict[str, int]) -> "Recordings":
+    def of(sources: Sequence[Source], manifest: Manifest, checksums: dict[str, int]) -> "RecordingGroups":
         """Compares the inputs' names and contents. `checksums` keeps what was read, by URL, for the next call."""
         contents = _contents(sources, checksums)
         by_name = recordings_of({source.name: contents.get(source.url) for source in sources})
         sizes = Counter(by_name.values())
         several = [source for source in sources if sizes[by_name[source.name]] > 1]
         # What has flow already is the original; of the others, the smallest file is the fastest to decode.
-        several.sort(key=lambda each: (not _has_flow(each, ledger), each.size_bytes or 0, each.name))
+        several.sort(key=lambda each: (not _has_flow(each, manifest), each.size_bytes or 0, each.name))
         originals, copies = dict[Hashable, str](), dict[str, str]()
         for source in several:
             marks: list[Hashable] = [without_resolution(source.name)]
@@ -58,7 +58,7 @@ class Recordings:
             original = next((originals[mark] for mark in marks if mark in originals), source.name)
             originals |= {mark: original for mark in marks if mark not in originals}
             copies |= {source.name: original} if original != source.name else {}
-        return Recordings(copies, {source.name: by_name[source.name] for source in several})
+        return RecordingGroups(copies, {source.name: by_name[source.name] for source in several})
 
     def num_shares(self, num_videos: int) -> int:
         """Into how many parts a budget is cut, so that the first frames of all clips fit their recordings' shares.
@@ -71,8 +71,8 @@ class Recordings:
         return (num_videos - sum(cut) + len(cut)) << math.ceil(math.log2(sum(cut) / len(cut)))
 
 
-def _has_flow(source: Source, ledger: Ledger) -> bool:
-    return any(entry.is_done for entry in ledger.current(source))
+def _has_flow(source: Source, manifest: Manifest) -> bool:
+    return any(entry.is_done for entry in manifest.current(source))
 
 
 def _contents(sources: Sequence[Source], checksums: dict[str, int]) -> dict[str, Hashable]:
@@ -134,7 +134,7 @@ class Shares:
     num_frames: int = 0
     """The frames of the inputs that have flow already."""
     copies: Collection[str] = ()
-    """The inputs that get no share, as in `Recordings`."""
+    """The inputs that get no share, as in `RecordingGroups`."""
     notes: Sequence[str] = ()
     """Messages on the inputs that get no flow."""
 
@@ -157,8 +157,8 @@ class _Unfinished(NamedTuple):
 def share_budget(
     config: PrepareConfig,
     sources: Sequence[Source],
-    ledger: Ledger,
-    recordings: Recordings,
+    manifest: Manifest,
+    recordings: RecordingGroups,
     videos_of_an_archive: Callable[[], int],
 ) -> Shares:
     """Shares what is left of `max_frames` among the inputs. Those with the fewest frames come first."""
@@ -166,7 +166,7 @@ def share_budget(
     budget = min(config.max_frames or MAX_COUNT, MAX_COUNT) // num_parts
     had, unfinished = Counter[str](), []
     for source in sources:
-        if held := ledger.current(source):
+        if held := manifest.current(source):
             had[recordings.shared.get(source.name, source.name)] += sum(entry.num_rows for entry in held)
         in_all = max((entry.video_units for entry in held), default=budget + 1)
         if len(held) < in_all and source.name not in recordings.copies:
@@ -200,7 +200,7 @@ def share_budget(
     return Shares(clips=clips, num_frames=num_frames, copies=recordings.copies, notes=notes)
 
 
-def _copies_in_words(recordings: Recordings) -> list[str]:
+def _copies_in_words(recordings: RecordingGroups) -> list[str]:
     return [
         f"gwm: max_frames counts a recording once, so {counted(len(recordings.copies), 'input')} got no share of it, "
         f"such as {copy}, which is a duplicate or another resolution of {original}; without max_frames, all get flow."
@@ -211,7 +211,7 @@ def _copies_in_words(recordings: Recordings) -> list[str]:
 def _by_recording(
     inputs: Sequence[_Unfinished],
     videos: Sequence[int],
-    recordings: Recordings,
+    recordings: RecordingGroups,
     had: Mapping[str, int],
     budget: float,
     frames: FramesOfClips,

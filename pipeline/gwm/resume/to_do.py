@@ -13,7 +13,7 @@ from gwm.common.console import counted, say_once
 from gwm.common.errors import GwmError
 from gwm.config import PrepareConfig, SegmentConfig
 from gwm.formats.dataset import Dataset
-from gwm.formats.input_index import Ledger
+from gwm.formats.input_index import Manifest
 from gwm.formats.manifest import input_key, name_hash
 from gwm.formats.record import DatasetRecord, read_record
 from gwm.formats.side_files import SideFiles
@@ -26,10 +26,10 @@ from gwm.inputs.sources import find_images, matched_by, say_repeated_keys, unpac
 from gwm.io import storage
 from gwm.media.runs import WINDOW_CHUNKS
 from gwm.resume.comparison import was_video
-from gwm.resume.known import Findings, Known
+from gwm.resume.finished import Findings, FinishedInputs
 from gwm.resume.misread_tiffs import MisreadTiffs
 from gwm.resume.moves import follow_move
-from gwm.resume.shares import Recordings, Shares, share_budget
+from gwm.resume.shares import RecordingGroups, Shares, share_budget
 from gwm.resume.units import Input, InputVideo, Outcome
 from gwm.resume.units import Settled as Settled
 
@@ -62,7 +62,7 @@ class JobInputs:
         """
         found = Dataset.found(config.output)
         self.spec = config.videos if isinstance(config, PrepareConfig) else config.images
-        self._ledger: Ledger | None = None
+        self._manifest: Manifest | None = None
         self.config, self.is_dry = config, is_dry
         self.output = found
         """The job's existing output, or None if there is none yet."""
@@ -71,7 +71,9 @@ class JobInputs:
         """How the frame budget was last shared out."""
         self._checksums: dict[str, int] = {}
         if found is not None:
-            self.output = found = follow_move(found, self.spec, config.decode, self.ledger, writes=not is_dry)
+            self.output = found = follow_move(
+                found, self.spec, config.decode, self.manifest, writes=not is_dry
+            )
         self._misread = MisreadTiffs(found, config.decode) if found and found.record.due_tiff_checks else None
         self.root = (found and found.root) or input_root(self.spec)
         self.kinds: set[Kind] = {*get_args(Kind)}
@@ -141,7 +143,7 @@ class JobInputs:
             )
         return [(name, type_of(row.get(name) for row in rows)) for name in dict.fromkeys(config.keep_columns)]
 
-    def clips_allowed(self, ledger: Ledger) -> dict[str, int] | None:
+    def clips_allowed(self, manifest: Manifest) -> dict[str, int] | None:
         """Returns how many more clips each video or archive gets, by name, or None without a frame budget.
 
         Inputs with the fewest clips come first. The next call reassigns what short or motionless videos leave unused.
@@ -149,12 +151,14 @@ class JobInputs:
         config = self.config
         if not isinstance(config, PrepareConfig) or config.max_frames is None:
             return None
-        ledger.verify(sources := [*self])
-        self._mark_misread(sources, ledger)
+        manifest.verify(sources := [*self])
+        self._mark_misread(sources, manifest)
         recordings = (
-            Recordings.of(sources, ledger, self._checksums) if self._record.knows_recordings else Recordings()
+            RecordingGroups.of(sources, manifest, self._checksums)
+            if self._record.knows_recordings
+            else RecordingGroups()
         )
-        self.shares = share_budget(config, sources, ledger, recordings, lambda: self._videos_of_an_archive)
+        self.shares = share_budget(config, sources, manifest, recordings, lambda: self._videos_of_an_archive)
         return self.shares.clips
 
     @property
@@ -184,7 +188,7 @@ class JobInputs:
     @cached_property
     def _num_videos(self) -> int:
         sources = [*(self if self.config.part is None else self._listed())]
-        recordings = Recordings.of(sources, Ledger(), self._checksums)
+        recordings = RecordingGroups.of(sources, Manifest(), self._checksums)
         kinds = Counter(source.kind for source in sources if source.name not in recordings.copies)
         num_archives = kinds.pop("archive", 0)
         in_archives = num_archives and num_archives * self._videos_of_an_archive
@@ -198,30 +202,30 @@ class JobInputs:
         return max(1, round(sum(member.kind != "image" for member in members) / len(archives)))
 
     def _was_video(self, folder: str, pictures: Sequence[str]) -> bool | None:
-        return was_video(self.ledger(), self.root, folder, pictures)
+        return was_video(self.manifest(), self.root, folder, pictures)
 
-    def ledger(self) -> Ledger:
+    def manifest(self) -> Manifest:
         """Returns the output's manifest (its index of finished inputs), loaded on the first call and then cached."""
-        if self._ledger is None and self.output and self.is_dry:
-            self._ledger = self._watching(self.output.read_ledger(retry=self.config.retry_quarantined))
-        elif self._ledger is None:
-            self._ledger = self._watching(self.output.take_up()) if self.output else Ledger()
-        return self._ledger
+        if self._manifest is None and self.output and self.is_dry:
+            self._manifest = self._watching(self.output.read_manifest(retry=self.config.retry_quarantined))
+        elif self._manifest is None:
+            self._manifest = self._watching(self.output.take_up()) if self.output else Manifest()
+        return self._manifest
 
-    def _watching(self, ledger: Ledger) -> Ledger:
+    def _watching(self, manifest: Manifest) -> Manifest:
         if isinstance(self.config, SegmentConfig) and self._record.has_keys:
-            ledger.watch_rows(keeps_columns=bool(self._record.kept_types))
-        return ledger
+            manifest.watch_rows(keeps_columns=bool(self._record.kept_types))
+        return manifest
 
-    def take_up(self, output: Dataset, *, retry: bool = False) -> Ledger:
+    def take_up(self, output: Dataset, *, retry: bool = False) -> Manifest:
         """Reloads and returns the output's index of finished inputs, first freeing the old one (maybe gigabytes)."""
-        self.forget_ledger(output)
-        self._ledger = self._watching(output.take_up(retry=retry))
-        return self._ledger
+        self.forget_manifest(output)
+        self._manifest = self._watching(output.take_up(retry=retry))
+        return self._manifest
 
-    def forget_ledger(self, output: Dataset) -> None:
+    def forget_manifest(self, output: Dataset) -> None:
         """Frees the cached index of finished inputs, because the output has changed."""
-        self.output, self._ledger = output, None
+        self.output, self._manifest = output, None
 
     def is_mine(self, hashed: int) -> bool:
         """Whether the input file whose name has this hash is in this job's share of the inputs (`part=3/8`)."""
@@ -233,34 +237,34 @@ class JobInputs:
     def new_videos(self, dataset: Dataset | None, among_first: int | None) -> list[InputVideo]:
         """Returns the videos, among the first `among_first` input files, that have no results in `dataset` yet."""
         videos = [each for each in islice(self, among_first) if each.kind in ("video", "frames")]
-        ledger = self.ledger() if videos and dataset else Ledger()
-        ledger.verify(videos)
-        self._mark_misread(videos, ledger)
-        new = (video for video in videos if not ledger.current(video))
+        manifest = self.manifest() if videos and dataset else Manifest()
+        manifest.verify(videos)
+        self._mark_misread(videos, manifest)
+        new = (video for video in videos if not manifest.current(video))
         return [InputVideo(each, input_key(each.name, each.size_bytes)) for each in map(with_size, new)]
 
     def sweep(self, dataset: Dataset) -> None:
         """Deletes the per-video files of videos that were removed from the output, and compacts its manifest."""
         SideFiles(dataset).sweep(dataset.table(), self._namer(dataset))
-        dataset.rewrite_ledger()
+        dataset.rewrite_manifest()
 
     def to_do(
-        self, dataset: Dataset, ledger: Ledger, *, retry: bool = False, tidy: bool = False
+        self, dataset: Dataset, manifest: Manifest, *, retry: bool = False, tidy: bool = False
     ) -> Iterator[Input | Outcome]:
         """Yields each video, archive and group of images to process, and between them counts of finished work.
 
         With `retry`, images that have no mask are tried again. `tidy` removes the results of inputs whose files were
         replaced, before they are processed again, and with `prune` also the results of inputs that no longer exist.
         """
-        self._ledger = self._watching(ledger)
-        allowed, archives = self.clips_allowed(ledger), _ArchivePair(self.config)
+        self._manifest = self._watching(manifest)
+        allowed, archives = self.clips_allowed(manifest), _ArchivePair(self.config)
         frames = self.config.frames if isinstance(self.config, SegmentConfig) else None
-        known = Known(dataset, ledger, retry=retry, is_dry=self.is_dry, frames=frames)
+        known = FinishedInputs(dataset, manifest, retry=retry, is_dry=self.is_dry, frames=frames)
         photographs = list[Source]()
         group_size = self.config.chunk_images if isinstance(self.config, SegmentConfig) else 1
         run_length, sources = min(WINDOW_CHUNKS, max(1, FETCHED_AHEAD // group_size)), iter(self)
         while some := [*islice(sources, LOOKED_UP_AT_ONCE)]:
-            self._mark_misread(some, ledger)
+            self._mark_misread(some, manifest)
             for source in known.without_plain(some):
                 found = None
                 if (before := known.as_before(source)).kind != "image":
@@ -281,18 +285,20 @@ class JobInputs:
             yield from known.flush(tidy=tidy)
             if self._misread and tidy:
                 self._misread.record(some)
-        yield from self._finish(known, dataset, ledger, tidy=tidy)
+        yield from self._finish(known, dataset, manifest, tidy=tidy)
         if photographs:
             yield Input(sources=photographs, num_chunks=-(-len(photographs) // group_size))
 
-    def _mark_misread(self, sources: Sequence[Source], ledger: Ledger) -> None:
-        if self._misread and len(ledger):
-            self._misread.mark_outdated(sources, ledger)
+    def _mark_misread(self, sources: Sequence[Source], manifest: Manifest) -> None:
+        if self._misread and len(manifest):
+            self._misread.mark_outdated(sources, manifest)
 
-    def _finish(self, known: Known, dataset: Dataset, ledger: Ledger, *, tidy: bool) -> Iterator[Outcome]:
+    def _finish(
+        self, known: FinishedInputs, dataset: Dataset, manifest: Manifest, *, tidy: bool
+    ) -> Iterator[Outcome]:
         """Records which inputs were merely touched, and deals with those that the listing has not shown."""
         if not self.is_dry:
-            dataset.record_stamps(ledger)
+            dataset.record_stamps(manifest)
         if dataset.root:
             known.look_for_gone(self.is_mine, self._namer(dataset), prune=self.config.prune and tidy)
         yield from known.flush(tidy=tidy)

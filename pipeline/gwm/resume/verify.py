@@ -12,7 +12,7 @@ from gwm.common.console import Progress, print_result
 from gwm.common.errors import GwmError
 from gwm.formats import manifest, ownership
 from gwm.formats.dataset import Dataset
-from gwm.formats.input_index import Ledger
+from gwm.formats.input_index import Manifest
 from gwm.formats.manifest import READERS, ShardEntry, is_unit, shard_entry, unit_of
 from gwm.formats.side_files import PATHS, SideFiles
 from gwm.io import storage
@@ -39,7 +39,7 @@ class Problem:
 
     url: str
     reason: str
-    remedy: Literal["remove", "rewrite the ledger", "none"] = "none"
+    remedy: Literal["remove", "rewrite the manifest", "none"] = "none"
     """What a repair does. It removes only gwm's own bad files, which a rerun writes again or nothing needs."""
 
 
@@ -62,12 +62,14 @@ def verify(url: str, *, repair: bool = False) -> list[str]:
             problem = _shard_problem(shard_url, listed, found)
             if problem is not None:
                 problems.append(problem)
-            if isinstance(found, ShardEntry) and (problem is None or problem.remedy == "rewrite the ledger"):
+            if isinstance(found, ShardEntry) and (
+                problem is None or problem.remedy == "rewrite the manifest"
+            ):
                 stamped = (each.versions for each in reversed(listed) if each.sha256 in ("", found.sha256))
                 entries.append(replace(found, versions=next(stamped, found.versions)))
             progress.advance()
     missing = "missing, though the manifest lists it"
-    problems += [Problem(dataset.shard_url(unit), missing, "rewrite the ledger") for unit in expected]
+    problems += [Problem(dataset.shard_url(unit), missing, "rewrite the manifest") for unit in expected]
     problems += [
         *_doubles(dataset, entries, COMMANDS[kind]),
         *_bad_records(dataset),
@@ -96,7 +98,7 @@ def _repair(problems: list[Problem]) -> list[Problem]:
     for problem in problems:
         if problem.remedy == "remove" and ownership.delete(problem.url):
             print_result(f"{problem.url}: removed\n")
-        elif problem.remedy != "rewrite the ledger":
+        elif problem.remedy != "rewrite the manifest":
             remaining.append(problem)
     return remaining
 
@@ -122,7 +124,7 @@ def _expected(parts: Sequence[str]) -> tuple[dict[str, list[ShardEntry]], list[P
 
 def _doubles(dataset: Dataset, entries: Sequence[ShardEntry], command: str) -> Iterator[Problem]:
     """Yields a problem for each shard with inputs that another shard also holds, as after two concurrent jobs."""
-    for entry, num_inputs in Ledger(entries).doubles():
+    for entry, num_inputs in Manifest(entries).doubles():
         what = "an input" if num_inputs == 1 else f"{num_inputs} inputs"
         yield Problem(
             dataset.shard_url(entry.unit), f"holds {what} that another shard holds too: {command} removes it"
@@ -152,7 +154,7 @@ def _shard_problem(shard_url: str, listed: Sequence[ShardEntry], found: ShardEnt
     if any(found == replace(entry, sha256=entry.sha256 or found.sha256) for entry in listed):
         return None
     is_same = any(entry.sha256 == found.sha256 for entry in listed)
-    return Problem(shard_url, _difference(listed[-1], found), "rewrite the ledger" if is_same else "remove")
+    return Problem(shard_url, _difference(listed[-1], found), "rewrite the manifest" if is_same else "remove")
 
 
 def _difference(listed: ShardEntry, found: ShardEntry) -> str:

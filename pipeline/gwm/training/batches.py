@@ -23,7 +23,7 @@ from gwm.io.listing import in_order
 from gwm.roi import RegionsOfInterest
 from gwm.training.label_store import LabelStore
 from gwm.training.pseudo_labels import Cues, PseudoLabels
-from gwm.training.sample_cache import Sample, SampleCache
+from gwm.training.sample_cache import CachedFrame, SampleCache
 from gwm_model.bars import WHOLE, Content, find_content
 from gwm_model.config import InferencePrecision, ObjectiveConfig
 from gwm_model.cores import one_thread_each
@@ -188,7 +188,7 @@ class BatchLoader:
         )
 
     def shown_flow(
-        self, sample: Sample, step: int, place: int
+        self, sample: CachedFrame, step: int, place: int
     ) -> np.ndarray[tuple[int, ...], np.dtype[np.float16]]:
         """Returns a frame's training flows [G, 2, H, W]; a missing gap repeats another, as zeros give no signal."""
         existing = np.flatnonzero(sample.has_flow)
@@ -199,7 +199,7 @@ class BatchLoader:
             return sample.flow[[generator.choice(existing, min(2, len(existing)), replace=False).min()]]
         return sample.flow[np.resize(existing, len(sample.flow))]
 
-    def _made(self, ids: Sequence[int], frames: Frames) -> list[Sample]:
+    def _made(self, ids: Sequence[int], frames: Frames) -> list[CachedFrame]:
         """Reads frames and computes their features, resized flow and pseudo-labels: batched on a GPU, threaded on CPUs.
 
         On CPUs, the labeller thus uses all cores too, and results do not depend on how frames are batched, which
@@ -215,12 +215,12 @@ class BatchLoader:
         with one_thread_each(self.device) as on_cores:
             return [*on_cores(lambda id_: self.sample(read(id_), id_), ids)]
 
-    def sample(self, frame: Frame, frame_id: int | None = None) -> Sample:
+    def sample(self, frame: Frame, frame_id: int | None = None) -> CachedFrame:
         """Turns one frame into a training sample: its resized image and flow, backbone features and pseudo-label."""
         return self.samples([frame], [frame_id])[0]
 
     @torch.no_grad()
-    def samples(self, frames: Sequence[Frame], ids: Sequence[int | None]) -> list[Sample]:
+    def samples(self, frames: Sequence[Frame], ids: Sequence[int | None]) -> list[CachedFrame]:
         """Crops letterboxing, resizes frames and computes their features; frames with an id get a pseudo-label."""
         contents = [_content(each, self.config) for each in frames]
         pictures = [content.crop(frame.image) for content, frame in zip(contents, frames, strict=True)]
@@ -249,7 +249,9 @@ class BatchLoader:
                 outside = cv2.resize(inside, (flow.shape[3], flow.shape[2])) < 0.5
                 flow = torch.from_numpy(np.stack([without_overlays(each, outside) for each in flow.numpy()]))
             frame_features = [maps[place] for maps in features]
-            samples.append(Sample(pixels[place], frame_features, flow.half().numpy(), frame.has_flow, label))
+            samples.append(
+                CachedFrame(pixels[place], frame_features, flow.half().numpy(), frame.has_flow, label)
+            )
         return samples
 
     def _gets_label(self, frame: Frame, frame_id: int) -> bool:

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from gwm.formats.comparison import NEW_SCENE_MARGIN, Comparison, HeldOutFrame, suggested_threshold
+from gwm.formats.comparison import NEW_SCENE_MARGIN, HeldOutComparison, HeldOutFrame, suggested_threshold
 from gwm.formats.flow_reader import FlowDataset
 from gwm.media.pictures import covered_shares, encode_jpeg, overlay
 from gwm.training.batches import BatchLoader
@@ -84,7 +84,7 @@ class HeldOutVideos:
             (part, loader.batch(part)) for of_fold in of_folds for part in in_lists(of_fold, BATCH_FRAMES)
         ]
 
-    def compare(self) -> Comparison | None:
+    def compare(self) -> HeldOutComparison | None:
         """Compares the current model with the built-in one; returns None if nothing moves in the held-out frames."""
         frames = self._latest = self._compared()
         videos = defaultdict[str, list[list[float]]](list)
@@ -97,7 +97,7 @@ class HeldOutVideos:
         means = {name: np.mean(rows, 0).round(4).tolist() for name, rows in sorted(videos.items())}
         builtin, trained, *by_share = np.mean([*means.values()], 0).round(4).tolist()
         num_videos = np.reshape(self._split.probe_videos, (-1, len(SHARES))).T.tolist()
-        return Comparison(
+        return HeldOutComparison(
             builtin=builtin,
             trained=trained,
             num_frames=len(frames),

@@ -13,7 +13,7 @@ from gwm.training.instance_labels import Labels
 from gwm_model.detector.calibration import calibrated_threshold, compare_with_frame
 from gwm_model.detector.inference import detect_in_frame
 from gwm_model.detector.labels.image import IGNORED, LabelledImage, sizes_of
-from gwm_model.detector.metrics import Comparison, ap50
+from gwm_model.detector.metrics import ImageComparison, ap50
 from gwm_model.detector.network import InstanceHead
 from gwm_model.detector.objects import Instance
 from gwm_model.detector.scale import default_tiles_for_all_sizes
@@ -60,7 +60,7 @@ def calibrate_head(
     return replace(record, ap50=round(score, 4), frames=shown_frames)
 
 
-def _from_worst_to_best(comparisons: Sequence[Comparison], count: int) -> list[int]:
+def _from_worst_to_best(comparisons: Sequence[ImageComparison], count: int) -> list[int]:
     """Returns the indices of some images with objects, spread evenly over their ranking by AP50."""
     scores = {index: ap50([image]) for index, image in enumerate(comparisons) if image.num_true}
     ranking = sorted(scores, key=scores.__getitem__)

@@ -25,7 +25,7 @@ from gwm.training.batches import BatchLoader, Share, without_bars
 from gwm.training.ranks import gathered
 from gwm_model.cores import in_lists, one_thread_each
 from gwm_model.detector.labels.components import component_sizes, label_components
-from gwm_model.detector.labels.cutouts import Cutout, cut_out
+from gwm_model.detector.labels.cutouts import PastedObject, cut_out
 from gwm_model.detector.labels.image import LabelledImage
 from gwm_model.detector.labels.sam import (
     Agreement,
@@ -70,7 +70,7 @@ class Labels(NamedTuple):
 
     frame_ids: list[int]
     frames: list[LabelledImage]
-    cutouts: list[list[Cutout]]
+    cutouts: list[list[PastedObject]]
     """The objects that are fit to be pasted, by video."""
 
 
@@ -185,9 +185,9 @@ class InstanceLabeller:
         ]
         return Labels([*crops], frames, cutouts=[])
 
-    def _grouped(self, labelled: dict[int, tuple[LabelledImage, list[Cutout]]]) -> Labels:
+    def _grouped(self, labelled: dict[int, tuple[LabelledImage, list[PastedObject]]]) -> Labels:
         videos = self._loader.videos_of([*labelled]).tolist()
-        cutouts_by_video = defaultdict[int, list[Cutout]](list)
+        cutouts_by_video = defaultdict[int, list[PastedObject]](list)
         for (_, cutouts), video in zip(labelled.values(), videos, strict=True):
             cutouts_by_video[video] += cutouts
         frames = [frame for frame, _ in labelled.values()]

@@ -38,7 +38,7 @@ from gwm_model.networks.segmenter import Segmenter
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Training:
+class TrainingPlan:
     """A validated training job whose output has been created or reopened."""
 
     job: Job[TrainConfig]
@@ -63,7 +63,7 @@ class Training:
         return fraction_read(self.flow.num_frames, self.job.config.num_steps, self.job.config.batch_size)
 
 
-def begin_training(config: TrainConfig, *, adds_probe: bool = True) -> Training:
+def begin_training(config: TrainConfig, *, adds_probe: bool = True) -> TrainingPlan:
     """Opens the flow and the output, and builds the segmenter; rejects mismatched weights before writing anything.
 
     A default head needs its probe only for new scenes, so a job that segments its own training videos adds none.
@@ -101,7 +101,7 @@ def begin_training(config: TrainConfig, *, adds_probe: bool = True) -> Training:
         if not is_finished and adds_probe:
             write_segmenter(segmenter, storage.join(job.output.url, INITIAL_MODEL))
     job = replace(job, config=config, values={**job.values, "num_steps": num_steps})
-    return Training(job=job, flow=flow, segmenter=segmenter, workload=workload, is_finished=is_finished)
+    return TrainingPlan(job=job, flow=flow, segmenter=segmenter, workload=workload, is_finished=is_finished)
 
 
 def start_of(
@@ -215,7 +215,7 @@ def training_job(
     return resolve("train", config, existing, contents, has_network=has_network, model=model)
 
 
-def video_split(training: Training) -> VideoSplit | None:
+def video_split(training: TrainingPlan) -> VideoSplit | None:
     """Splits the videos into training and validation; None if comparing with the built-in model is not possible."""
     segmenter, job = training.segmenter, training.job
     is_comparable = segmenter.config.backbone.frozen and segmenter.general_probe() is not None
@@ -225,7 +225,7 @@ def video_split(training: Training) -> VideoSplit | None:
     return split if split and (split.holds_out or segmenter.object_probe is not None) else None
 
 
-def train_segmenter(run: Run, training: Training) -> TrainingState:
+def train_segmenter(run: Run, training: TrainingPlan) -> TrainingState:
     """Trains from the last checkpoint to the last step, and writes the segmenter; returns the final state."""
     job, flow = training.job, training.flow
     if training.fraction_read < 1:

@@ -128,7 +128,7 @@ def train_on_ray(job: WorkerJob) -> None:
     fit, is_stepping = in_background(trainer(replace(job, events=events))), False
     try:
         with saying_what_is_missing(lambda: [] if _placement_groups() - others else [need]) as has_begun:
-            for event in news(events, fit):
+            for event in poll_events(events, fit):
                 has_begun.set()
                 is_stepping |= not event.keys().isdisjoint(("reached", "values", "instances"))
                 job.events.put(event)
@@ -185,7 +185,7 @@ def in_background(training: TorchTrainer) -> Future[None]:
     return ended
 
 
-def news(events: ClusterMailbox, fit: Future[None]) -> Iterator[Event]:
+def poll_events(events: ClusterMailbox, fit: Future[None]) -> Iterator[Event]:
     """Yields the workers' events until training ends; re-raises the training's exception, if any."""
     while not fit.done():
         wait([fit], timeout=SECONDS_BETWEEN_LOOKS)

@@ -26,7 +26,7 @@ BLOCK_BYTES = 512
 
 
 @dataclass(frozen=True, slots=True)
-class Sample:
+class CachedFrame:
     """One preprocessed training frame: its resized image, backbone features, optical flow and pseudo-label."""
 
     image: npt.NDArray[np.uint8]
@@ -45,10 +45,10 @@ class Sample:
         return [self.image, self.flow, self.has_flow, self.pseudo_label, *self.features]
 
     @staticmethod
-    def of(arrays: list[npt.NDArray[np.generic]]) -> "Sample":
+    def of(arrays: list[npt.NDArray[np.generic]]) -> "CachedFrame":
         """Rebuilds a preprocessed training frame from the list that `arrays` returns."""
         image, flow, has_flow, pseudo_label, *features = arrays
-        return Sample(image, features, flow, has_flow, pseudo_label)  # type: ignore[arg-type]
+        return CachedFrame(image, features, flow, has_flow, pseudo_label)  # type: ignore[arg-type]
 
 
 class SampleCache:
@@ -67,7 +67,7 @@ class SampleCache:
         self._lock = Lock()
         """Guards the file position, which threads share because Windows has no `pread`."""
 
-    def get(self, frame_id: int, make: Callable[[int], Sample]) -> Sample:
+    def get(self, frame_id: int, make: Callable[[int], CachedFrame]) -> CachedFrame:
         """Returns a preprocessed frame from the cache, or computes it with `make` and caches it if there is room."""
         if self.holds(frame_id):
             arrays = [np.empty_like(array) for array in self.like]
@@ -75,7 +75,7 @@ class SampleCache:
                 self.file.seek(self._start(frame_id))
                 for array in arrays:
                     self.file.readinto(array.data)
-            return Sample.of(arrays)
+            return CachedFrame.of(arrays)
         sample = make(frame_id)
         with self._lock:
             if not self.like:
@@ -106,7 +106,7 @@ class SampleCache:
         taken = file.st_blocks * BLOCK_BYTES if hasattr(file, "st_blocks") else file.st_size  # Windows
         return taken + self.sample_bytes <= shutil.disk_usage(self.file.name).free
 
-    def _keep(self, frame_id: int, sample: Sample) -> None:
+    def _keep(self, frame_id: int, sample: CachedFrame) -> None:
         self.file.seek(self._start(frame_id))
         try:
             written = sum(self.file.write(np.ascontiguousarray(array).data) for array in sample.arrays())

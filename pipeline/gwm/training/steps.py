@@ -23,7 +23,7 @@ from gwm.training.ranks import Ranks, mean_over_ranks
 
 LOOK_EVERY_STEPS = 10
 """Steps between checks for a preemption notice; each check synchronises the ranks."""
-SECONDS_BETWEEN_NEWS = 2.0
+SECONDS_BETWEEN_EVENTS = 2.0
 """Minimum time between progress events; one step of a large network on a CPU takes about as long."""
 
 
@@ -135,7 +135,7 @@ class StepLoop:
     def log_if_due(self, more_values: Callable[[], dict[str, float]] = dict) -> None:
         """Reports progress, and every `log_every_steps` the mean of the recent metrics, with `more_values`."""
         state = self.state
-        if time.monotonic() - self.told_s > SECONDS_BETWEEN_NEWS:
+        if time.monotonic() - self.told_s > SECONDS_BETWEEN_EVENTS:
             self.tell({"reached": state.step})
         if state.step % self.config.log_every_steps == 0 or state.step == self.num_steps:
             values = mean_of_good(state.recent) | more_values()

@@ -8,17 +8,17 @@ import pytest
 from gwm_model.detector.calibration import calibrated_threshold, expected_count_error
 from gwm_model.detector.examples import deal_folds, folds_to_leave_out
 from gwm_model.detector.labels.boxes import BoxExample
-from gwm_model.detector.metrics import Comparison
+from gwm_model.detector.metrics import ImageComparison
 from gwm_model.detector.objects import Instance
 
 NO_BOXES = np.zeros((0, 4))
 
 
-def image(num_true: int, scores: Sequence[float], ignored: np.ndarray = NO_BOXES) -> Comparison:
+def image(num_true: int, scores: Sequence[float], ignored: np.ndarray = NO_BOXES) -> ImageComparison:
     """True objects in a row, and found ones in the same places and then beyond them."""
     true = np.reshape([(10 * place, 0, 10 * place + 5, 5) for place in range(num_true)], (-1, 4))
     found = [Instance(np.ones((5, 5), np.bool_), 10 * place, 0, score) for place, score in enumerate(scores)]
-    return Comparison.of_boxes((5, 200), true, ignored, found)
+    return ImageComparison.of_boxes((5, 200), true, ignored, found)
 
 
 def test_the_threshold_lies_between_the_last_object_that_is_needed_and_the_next() -> None:

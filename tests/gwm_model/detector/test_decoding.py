@@ -14,7 +14,7 @@ from gwm.formats.rle import encode_box, encode_mask
 from gwm_model.config import RefineConfig
 from gwm_model.detector.decoding import boxes as box_decoding
 from gwm_model.detector.decoding.merging import HeadViews
-from gwm_model.detector.decoding.views import View
+from gwm_model.detector.decoding.views import HeadView
 from gwm_model.detector.interface import DecodingRequest
 from gwm_model.detector.loss import Targets, cell_targets
 from gwm_model.detector.settings import HeadSettings
@@ -35,10 +35,10 @@ def scene(*ellipses: tuple[int, int, int, int]) -> np.ndarray:
     return objects
 
 
-def view_of(targets: Targets, expected_iou: Any = 0.9, likeness: float = 1.0) -> View:
+def view_of(targets: Targets, expected_iou: Any = 0.9, likeness: float = 1.0) -> HeadView:
     """The output of a head that predicts its targets exactly."""
     has_box = targets.box_weight.numpy() > 0
-    return View(
+    return HeadView(
         distances=targets.distances.numpy(),
         expected_iou=(expected_iou * has_box).astype(np.float32),
         objectness=targets.objectness.numpy(),
@@ -51,17 +51,17 @@ def perfect_cells(
     quality: Sequence[float] = (0.9,) * 4,
     likeness: float = 1.0,
     grid: tuple[int, int] = GRID,
-) -> View:
+) -> HeadView:
     """The same for a scene, with an expected IoU for each of its objects."""
     shares = [resize_map(objects == number, grid) for number in range(1, len(quality) + 1)]
     return view_of(cell_targets(objects, grid), np.take(quality, np.argmax(shares, 0)), likeness)
 
 
-def head_views(view: View, **calibration: float) -> HeadViews:
+def head_views(view: HeadView, **calibration: float) -> HeadViews:
     return HeadViews(settings=HeadSettings().calibrated(**calibration), whole=view)
 
 
-def predicted(objects: np.ndarray, whole: View, tiles: int = 1, **options: float) -> Prediction:
+def predicted(objects: np.ndarray, whole: HeadView, tiles: int = 1, **options: float) -> Prediction:
     """The prediction of a model with an empty foreground, whose head sees each tile perfectly."""
     nothing = torch.zeros(GRID)
     output = NetworkOutput(
@@ -208,7 +208,7 @@ def test_suppression_in_parts_keeps_the_boxes_that_torchvision_keeps(
 
 def test_the_former_recipe_for_exported_graphs_still_works() -> None:
     from gwm_model.postprocessing.instances import find_instances
-    from gwm_model.postprocessing.votes import View as FormerView
+    from gwm_model.postprocessing.votes import HeadView as FormerView
 
     objects = scene((400, 300, 150, 110))
     view = perfect_cells(objects)

@@ -142,5 +142,5 @@ def test_seeks_in_a_transport_stream_that_slows_down_do_not_return_to_its_start(
         reader = streams.Reader(str(path), file, timed=True, num_threads=1, far_frames=16)
         monkeypatch.setattr(reader, "_rewind", lambda: pytest.fail("it has returned to the start"))
         for pts in index.keyframe_pts[14::2].tolist():
-            assert reader.find(streams.Place(pts, pts)).pts == pts
+            assert reader.find(streams.SeekPoint(pts, pts)).pts == pts
         reader.close()

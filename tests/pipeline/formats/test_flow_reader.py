@@ -127,13 +127,13 @@ def test_what_holds_no_flow_is_refused(stages, make_video, tmp_path: Path) -> No
 
 
 def test_the_compact_index_is_the_same_dataset(rendered_flow: str, tmp_path: Path) -> None:
-    """Also without a ledger, and with a shard that somebody has named otherwise."""
+    """Also without a manifest, and with a shard that somebody has named otherwise."""
     copy = Path(shutil.copytree(rendered_flow, tmp_path / "flow"))
     for is_renamed in (False, True):
         if is_renamed:
             next((copy / "shards").iterdir()).rename(copy / "shards/copy.parquet")
         else:
-            assert verify(str(copy)) == []  # it writes the ledger
+            assert verify(str(copy)) == []  # it writes the manifest
         whole, compact = open_flow_dataset(str(copy)), open_flow_dataset(str(copy), compact=True)
         assert [*compact.shards] == [
             replace(each, sha256="", keys=b"", video_units=0) for each in whole.shards

@@ -1,4 +1,4 @@
-"""The ledger knows exactly the shards that exist, however they became known."""
+"""The manifest knows exactly the shards that exist, however they became known."""
 
 from pathlib import Path
 

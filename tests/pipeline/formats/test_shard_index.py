@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from gwm.formats import manifest
-from gwm.formats.input_index import Ledger
+from gwm.formats.input_index import Manifest
 from gwm.formats.manifest import ShardEntry, batches_of, content_digest, input_key
 from gwm.formats.shard_index import ShardTable
 
@@ -38,7 +38,7 @@ def test_entries_are_taken_in_the_order_of_their_numbers(clips: list[ShardEntry]
 
 
 def test_all_clips_of_a_video_are_found(clips: list[ShardEntry]) -> None:
-    known = Ledger(clips)
+    known = Manifest(clips)
     assert [held.entry for held in known.find("1.mp4", 9)] == [
         each for each in clips if each.source == "1.mp4"
     ]

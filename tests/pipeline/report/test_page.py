@@ -14,7 +14,7 @@ import pytest
 from gwm.media.pictures import encode_jpeg
 from gwm.report.curves import j_curve, loss_curve
 from gwm.report.page import (
-    Failure,
+    FailedInput,
     Report,
     Sample,
     ScoreTables,
@@ -81,7 +81,7 @@ def filled(text: str) -> Report:
         ranked_by=text,
         scores=ScoreTables(figures={text: {text: 0.625}}, sequences=[sequence]),
         losses=loss_curve([(1, 2.0), (2, 1.0)]),
-        failures=[Failure(source=text, stage=text, reason=text)],
+        failures=[FailedInput(source=text, stage=text, reason=text)],
         num_failures=3,
         commands=[
             {

@@ -105,7 +105,7 @@ def test_what_holds_no_shards_is_refused(tmp_path: Path) -> None:
 
 
 def files(url: str) -> dict[str, bytes]:
-    """All but the ledger, whose parts are named by the time."""
+    """All but the manifest, whose parts are named by the time."""
     found = {storage.relative(file, url): storage.read_bytes(file) for file in storage.list_files(url)}
     return {name: data for name, data in found.items() if not name.startswith("ledger/")}
 

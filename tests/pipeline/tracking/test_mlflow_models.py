@@ -18,8 +18,8 @@ from mlflow.pyfunc import scoring_server
 from mlflow.store.artifact.s3_artifact_repo import _cached_get_s3_client
 
 from gwm.cli import dry_run
+from gwm.cli.final_summary import result_lines
 from gwm.cli.jobs import submit
-from gwm.cli.last_words import result_lines
 from gwm.cli.main import main
 from gwm.common.errors import GwmError
 from gwm.config import (

@@ -82,10 +82,10 @@ def test_labelling_shows_in_the_progress_file(tmp_path: Path, monkeypatch: pytes
 
 
 def test_events_that_arrive_while_the_driver_is_busy_with_an_earlier_one_are_not_lost() -> None:
-    from gwm.training.on_ray import news  # it imports Ray
+    from gwm.training.on_ray import poll_events  # it imports Ray
 
     fit = Future[None]()
-    events = news(Mock(take=Mock(side_effect=[[{"picture": b""}], [{"state": "last"}]])), fit)
+    events = poll_events(Mock(take=Mock(side_effect=[[{"picture": b""}], [{"state": "last"}]])), fit)
     assert next(events) == {"picture": b""}
     fit.set_result(None)
     assert [*events] == [{"state": "last"}]

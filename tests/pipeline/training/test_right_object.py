@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 
-from gwm.cli.last_words import result_lines
+from gwm.cli.final_summary import result_lines
 from gwm.cli.main import main
 from gwm.extras.demo.scenes import render_scene, write_video
 from gwm.formats.comparison import read_comparison

@@ -16,12 +16,12 @@ import pytest
 import torch.distributed
 
 from gwm.common.errors import GwmError
-from gwm.training.sample_cache import Sample, SampleCache, nameless_file, shared_by_machine
+from gwm.training.sample_cache import CachedFrame, SampleCache, nameless_file, shared_by_machine
 
 
-def sample_of(frame_id: int) -> Sample:
+def sample_of(frame_id: int) -> CachedFrame:
     generator = np.random.default_rng(frame_id)
-    return Sample(
+    return CachedFrame(
         image=generator.integers(0, 255, (3, 8, 8), dtype=np.uint8),
         features=[generator.normal(size=(4, 2, 2)).astype(np.float16) for _ in range(2)],
         flow=generator.normal(size=(2, 2, 4, 4)).astype(np.float16),
@@ -33,7 +33,7 @@ def made_by(caches: list[SampleCache], wanted: list[int]) -> list[int]:
     """Which of the wanted frames were made, when the caches are asked in turn."""
     made: list[int] = []
 
-    def make(frame_id: int) -> Sample:
+    def make(frame_id: int) -> CachedFrame:
         made.append(frame_id)
         return sample_of(frame_id)
 

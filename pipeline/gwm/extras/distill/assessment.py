@@ -26,7 +26,7 @@ from gwm_model.detector.compact.calibration import choose_threshold, with_scenes
 from gwm_model.detector.compact.labels import boxes_of, split_at
 from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.interface import DecodingRequest
-from gwm_model.detector.metrics import Comparison, ap50
+from gwm_model.detector.metrics import ImageComparison, ap50
 from gwm_model.images import anchor_positions
 from gwm_model.inference.compact_finder import CompactFinder
 
@@ -51,7 +51,7 @@ class Assessment:
 
 
 class _Seen(NamedTuple):
-    comparison: Comparison
+    comparison: ImageComparison
     embedding: np.ndarray
 
 
@@ -108,7 +108,7 @@ class Assess(Stage[LabelledSample, Assessment]):
             lowest = 0 if row.source in scored else MIN_THRESHOLD
             found = output.decode(DecodingRequest(size_px=row.size_px, min_confidence=lowest))
             seen[row.source] = _Seen(
-                Comparison.of_boxes(row.size_px, *_labels(sample, row), found), output.embedding
+                ImageComparison.of_boxes(row.size_px, *_labels(sample, row), found), output.embedding
             )
             Progress.within_unit(len(seen) / len(wanted))
         return seen
@@ -176,6 +176,6 @@ def _threshold(sample: LabelledSample, seen: Mapping[str, _Seen]) -> float:
     )
 
 
-def _scores(images: Sequence[Comparison], threshold: float) -> dict[str, float]:
+def _scores(images: Sequence[ImageComparison], threshold: float) -> dict[str, float]:
     error = count_error_at(images, threshold)
     return {"ap50": round(ap50(images), 4), "count_error": round(error, 4)}

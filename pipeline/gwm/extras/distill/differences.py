@@ -7,7 +7,7 @@ import numpy as np
 
 from gwm.extras.distill.teacher import LabelledSample
 from gwm.media.pictures import BOX_COLOUR, draw_boxes, encode_jpeg, picture_size
-from gwm_model.detector.metrics import Comparison, matched_indices
+from gwm_model.detector.metrics import ImageComparison, matched_indices
 from gwm_model.detector.objects import Box
 from gwm_model.images import Image, resize_image
 
@@ -31,7 +31,7 @@ class MarkedBox(NamedTuple):
     is_matched: bool
 
 
-def marked_boxes(image: Comparison, threshold: float) -> tuple[list[MarkedBox], list[MarkedBox]]:
+def marked_boxes(image: ImageComparison, threshold: float) -> tuple[list[MarkedBox], list[MarkedBox]]:
     """Returns the teacher's boxes, and the detector's from a score on. An object that the teacher doubts matches."""
     matches = matched_indices(image)
     kept = {index: found for index, found in enumerate(image.found) if found["score"] >= threshold}
@@ -45,7 +45,7 @@ def marked_boxes(image: Comparison, threshold: float) -> tuple[list[MarkedBox], 
 
 
 def largest_differences(
-    sample: LabelledSample, compared: Mapping[str, Comparison], threshold: float
+    sample: LabelledSample, compared: Mapping[str, ImageComparison], threshold: float
 ) -> Iterator[Difference]:
     """Yields images of the sample, beginning with the one that has the most unmatched boxes."""
     marked = {name: marked_boxes(image, threshold) for name, image in compared.items()}

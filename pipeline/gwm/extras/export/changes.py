@@ -19,7 +19,7 @@ from gwm.common.console import LOGGER, REFUSED, Progress, counted, printable
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
 from gwm.formats.dataset import MADE_BY, Dataset, quarantine_entry
-from gwm.formats.input_index import Ledger
+from gwm.formats.input_index import Manifest
 from gwm.formats.manifest import KEY, VERSION, ShardEntry, entries_of, name_hash
 from gwm.formats.masks import Inputs, MaskRow
 from gwm.inputs.checksums import UNKNOWN, UNLISTED
@@ -31,7 +31,7 @@ from gwm.inputs.tables import LIST_SUFFIXES, read_columns
 from gwm.inputs.web import public_url
 from gwm.io import storage
 from gwm.io.listing import in_order
-from gwm.resume.comparison import Comparison, was_video
+from gwm.resume.comparison import ResultMatcher, was_video
 
 Change = Literal["replaced", "deleted", "moved", "repeated", "unlisted", "renamed", "unchosen"]
 """What has happened to an input. With "unchosen", nothing has, but the user has selected other inputs to export."""
@@ -172,10 +172,10 @@ class _ChangeSearch:
         self._output = output
         self._spec = spec
         self._limits = limits
-        self._manifest = Ledger(rows=output.rows())
+        self._manifest = Manifest(rows=output.rows())
         self._changes = InputChanges(output, spec, is_listed=True)
         self._root = output.root_for(spec) or input_root(spec)
-        self._comparison = Comparison(self._manifest, self._root)
+        self._comparison = ResultMatcher(self._manifest, self._root)
 
     def compare_all(self, *, with_keys: bool) -> InputChanges:
         """Lists all inputs, and returns their changes. Raises GwmError if they cannot be listed."""
@@ -289,12 +289,12 @@ class _ChangeSearch:
         return self._skipped_or_failed.knows(source.name) or (has_query and not self._output.record.has_keys)
 
     @cached_property
-    def _skipped_or_failed(self) -> Ledger:
+    def _skipped_or_failed(self) -> Manifest:
         """Builds an index of the inputs that the job skipped or put into quarantine."""
         failed: list[ShardEntry] = []
         with suppress(ValueError, KeyError, TypeError, RecursionError):  # the job repairs a damaged record
             failed += map(quarantine_entry, self._output.quarantined())
-        return Ledger(chain(self._output.skipped(), failed))
+        return Manifest(chain(self._output.skipped(), failed))
 
     def _input_names(self, entry: ShardEntry, name_hashes: set[int]) -> list[str]:
         """Returns the names of a shard's inputs that have these hashes. A video's or archive's shard has one input."""

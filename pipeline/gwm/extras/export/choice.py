@@ -9,7 +9,7 @@ from gwm.common.errors import GwmError
 from gwm.config import ExportConfig
 from gwm.extras.export.changes import name_and_parents, without_notes
 from gwm.formats.dataset import Dataset
-from gwm.formats.input_index import Ledger
+from gwm.formats.input_index import Manifest
 from gwm.inputs.files import is_there
 from gwm.inputs.kinds import PARQUET, Source, is_web, suffix_of
 from gwm.inputs.sources import find_images
@@ -47,7 +47,7 @@ def read_choice(config: ExportConfig, output: Dataset) -> Choice | None:
     if suffix_of(spec) not in LIST_SUFFIXES - {PARQUET} or has_original_name:
         return None
     was_made_from_list = suffix_of(output.record.inputs) in LIST_SUFFIXES
-    manifest = Ledger(rows=output.rows())
+    manifest = Manifest(rows=output.rows())
     choice = Choice()
     unmatched = []
     with without_notes():
@@ -72,12 +72,12 @@ def read_choice(config: ExportConfig, output: Dataset) -> Choice | None:
     return choice
 
 
-def _locates_an_input(listed: Source, manifest: Ledger) -> bool:
+def _locates_an_input(listed: Source, manifest: Manifest) -> bool:
     """Returns whether a line of the list has exactly an input's name, and is a web address or an existing file."""
     return manifest.knows(listed.name) and (is_web(listed.url) or is_there(listed.url))
 
 
-def _match_to_input(listed: Source, manifest: Ledger, root: str) -> tuple[str, str] | None:
+def _match_to_input(listed: Source, manifest: Manifest, root: str) -> tuple[str, str] | None:
     """Returns a listed file's name in the output, and the name of the input that is or holds it; None if none does."""
     for name in _possible_names(listed, root):
         for input_name in name_and_parents(name):

@@ -49,7 +49,7 @@ from gwm.extras.export.shards import (
 )
 from gwm.extras.export.single_file import open_single_file
 from gwm.extras.export.written import ExportFolder
-from gwm.formats.input_index import Ledger
+from gwm.formats.input_index import Manifest
 from gwm.formats.masks import Inputs, MaskRow, readable_mask
 from gwm.formats.names import DIGEST_MARK, MAX_NAME_BYTES, file_url, safe_key
 from gwm.formats.objects import ObjectRecord
@@ -94,7 +94,7 @@ def write_yolo(config: ExportConfig) -> Counter[str]:
     """
     dataset = mask_dataset(config)
     folder = ExportFolder(config.output)
-    manifest = Ledger(rows=dataset.rows())
+    manifest = Manifest(rows=dataset.rows())
     images_folder = storage.absolute(storage.join(config.output, "images"))
     keeps_subfolders = input_root(str(config.images)) == images_folder
     class_indices = _yolo_class_indices(export_classes(config, single_class_id=0))
@@ -144,7 +144,7 @@ def _rename_images_folders(path: str) -> str:
     return re.sub(r"(?<![^/])(images_*)/", r"\1_/", path)
 
 
-def _flatten_path(path: str, manifest: Ledger) -> str:
+def _flatten_path(path: str, manifest: Manifest) -> str:
     """Joins a path's parts with `__`, since supervision and RF-DETR list only one folder.
 
     If the result is too long, or if another image could get or have that name, it begins with a hash of the path.

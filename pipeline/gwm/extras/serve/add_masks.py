@@ -9,7 +9,7 @@ import pyarrow as pa
 
 from gwm.common.console import printable, without_secrets
 from gwm.common.errors import GwmError
-from gwm.extras.serve.finder import UnreadableImageError, downscaled_of, load
+from gwm.extras.serve.finder import BadImageError, downscaled_of, load
 from gwm.extras.serve.single_images import Opened, columns_of
 from gwm.formats.masks import mask_schema
 from gwm.formats.objects import single_image_fields
@@ -90,7 +90,7 @@ class AddMasks:
             image = image.get("bytes") or image.get("path")
         try:
             return downscaled_of(image, self._find.limits, self._find.object_finder.downscaler)
-        except (UnreadableImageError, TypeError) as error:
+        except (BadImageError, TypeError) as error:
             return printable(without_secrets(str(error)))
 
 

@@ -75,7 +75,7 @@ OPTIONS = ("merge", "refine", "input_scales", "min_confidence", "tiles", "precis
 """The options of `gwm segment` that apply to single images."""
 
 
-class UnreadableImageError(GwmError):
+class BadImageError(GwmError):
     """The fault lies with this image, and not with the storage or the machine."""
 
 
@@ -296,12 +296,10 @@ def _decoded(
 ) -> T:
     """Calls `decode` on a path, a URL or a file's bytes, in the sandbox."""
     if isinstance(image, str) and not is_web(image) and storage.is_folder(image):
-        raise UnreadableImageError(
-            f"{image} is a folder: use gwm.segment for whole folders, or pass its files."
-        )
+        raise BadImageError(f"{image} is a folder: use gwm.segment for whole folders, or pass its files.")
     try:
         is_path = isinstance(image, str) and not is_web(image)
         return sandboxed(limits, decode, storage.absolute(str(image)) if is_path else image, downscaler)
     except UnitError as error:
         reason = str(error)
-        raise UnreadableImageError(f"{reason[:1].upper()}{reason[1:]}.") from error
+        raise BadImageError(f"{reason[:1].upper()}{reason[1:]}.") from error

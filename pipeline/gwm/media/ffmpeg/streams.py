@@ -305,7 +305,7 @@ def checksum(frame: VideoFrame) -> int:
     return zlib.crc32(rows[::step, :used_bytes].tobytes())
 
 
-class Place(NamedTuple):
+class SeekPoint(NamedTuple):
     """The information that is needed to seek to a frame and verify it."""
 
     pts: int
@@ -333,7 +333,7 @@ class Reader:
         ticks = float(self._stream.average_rate or 0) * float(self._stream.time_base or 0) if timed else 1.0
         self._far = far_frames / ticks if ticks else 0.0
 
-    def find(self, place: Place, next_seek_pts: float = -math.inf) -> VideoFrame | None:
+    def find(self, place: SeekPoint, next_seek_pts: float = -math.inf) -> VideoFrame | None:
         """Returns the frame at `place`, or None if it cannot be decoded.
 
         `next_seek_pts` is the keyframe of the next call. If that is far, a wanted keyframe is decoded alone, without
@@ -372,12 +372,12 @@ class Reader:
             self._next = next(self._frames, None)
         return self._next[1] if self._next and self._next[0] == pts else None
 
-    def _decode_alone(self, place: Place) -> bool:
+    def _decode_alone(self, place: SeekPoint) -> bool:
         """Decodes only a keyframe's packet; returns whether that is a whole frame. A field may have its own packet."""
         self._jump(place, num_packets=1)
         return self._next is not None and not self._next[1].interlaced_frame
 
-    def _jump(self, place: Place, num_packets: int | None = None) -> None:
+    def _jump(self, place: SeekPoint, num_packets: int | None = None) -> None:
         """Seeks to a frame's keyframe. If seeking fails, it skips packets from the start without decoding them."""
         seek, stream = self._container.seek, self._stream
         seeks: list[Callable[[], None]]
@@ -400,7 +400,7 @@ class Reader:
         else:
             self._go_on(dropwhile(lambda frame: not frame.key_frame, frames), place.seek_pts)
 
-    def _from_keyframe(self, seek: Callable[[], None], place: Place) -> Iterator[Any] | None:
+    def _from_keyframe(self, seek: Callable[[], None], place: SeekPoint) -> Iterator[Any] | None:
         try:
             seek()
         except (av.error.FFmpegError, OverflowError):

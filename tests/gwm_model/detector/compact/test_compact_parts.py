@@ -22,7 +22,7 @@ from gwm_model.detector.compact.scale import Pyramid, choose_pyramid
 from gwm_model.detector.compact.training import make_optimizer, train_step
 from gwm_model.detector.interface import DecodingRequest
 from gwm_model.detector.labels.image import LabelledImage
-from gwm_model.detector.metrics import Comparison
+from gwm_model.detector.metrics import ImageComparison
 from gwm_model.detector.objects import Category, Instance
 from gwm_model.inference import compact_finder
 from gwm_model.inference.compact_finder import CompactFinder
@@ -171,9 +171,9 @@ def test_fusion_averages_each_pair_once_and_doubts_what_only_one_model_finds() -
 
 
 def test_the_threshold_lies_between_those_for_the_teachers_count_and_the_examples() -> None:
-    def one_object_and(*scores: float) -> list[Comparison]:
+    def one_object_and(*scores: float) -> list[ImageComparison]:
         found = [Instance(np.ones((9, 9), bool), 0, 0, score) for score in scores]
-        return [Comparison.of_boxes((9, 9), np.array([[0.0, 0, 9, 9]]), np.zeros((0, 4)), found)]
+        return [ImageComparison.of_boxes((9, 9), np.array([[0.0, 0, 9, 9]]), np.zeros((0, 4)), found)]
 
     assert choose_threshold(one_object_and(0.5, 0.3), []) == 0.4
     assert choose_threshold(one_object_and(0.5, 0.3), one_object_and(0.9, 0.3)) == 0.5

@@ -22,7 +22,7 @@ from gwm.extras.demo.scenes import render_scene, write_video
 from gwm.formats.model import Model
 from gwm.inputs.sources import find_videos
 from gwm.resume.verify import verify
-from gwm.training.job import Training
+from gwm.training.job import TrainingPlan
 from gwm_model.postprocessing import postprocess
 
 
@@ -172,7 +172,7 @@ def test_a_training_goes_on_in_the_precision_with_which_it_began(
     write_video("my.mp4", render_scene(5, num_frames=3, height_px=48, width_px=64).frames)
     quantised = []
 
-    def interrupt(_: object, training: Training) -> None:
+    def interrupt(_: object, training: TrainingPlan) -> None:
         quantised.append(training.job.config.int8_features)
         raise KeyboardInterrupt
 

@@ -18,7 +18,7 @@ from gwm.extras.distill.sample import CopySample, Draw, choose_sample, training_
 from gwm.formats.rle import decode_in_box, encode_mask
 from gwm.formats.truth.pictures import Picture, image_at
 from gwm.inputs.kinds import Source
-from gwm_model.detector.metrics import Comparison
+from gwm_model.detector.metrics import ImageComparison
 from gwm_model.detector.objects import Instance
 
 
@@ -74,7 +74,7 @@ def test_the_report_marks_the_objects_that_only_one_model_finds() -> None:
     doubted = np.array([[40.0, 0, 49, 9]])
     scores = {0: 0.9, 20: 0.1, 40: 0.9, 60: 0.9}
     found = [Instance(np.ones((9, 9), bool), left, 0, score) for left, score in scores.items()]
-    of_teacher, of_detector = marked_boxes(Comparison.of_boxes((9, 70), labels, doubted, found), 0.3)
+    of_teacher, of_detector = marked_boxes(ImageComparison.of_boxes((9, 70), labels, doubted, found), 0.3)
     assert {box.left: is_matched for box, is_matched in of_teacher} == {0: True, 20: False}
     assert {box.left: is_matched for box, is_matched in of_detector} == {0: True, 40: True, 60: False}
 

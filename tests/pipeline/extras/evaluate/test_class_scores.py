@@ -11,7 +11,7 @@ import pytest
 from pycocotools.coco import COCO
 from pycocotools.cocoeval import COCOeval
 
-from gwm.cli.last_words import result_lines
+from gwm.cli.final_summary import result_lines
 from gwm.formats.truth.objects import corners_of
 from gwm_model.detector.objects import Category
 from tests.pipeline import tour

@@ -17,7 +17,7 @@ import pytest
 from pycocotools.coco import COCO
 from pycocotools.cocoeval import COCOeval
 
-from gwm.cli.last_words import result_lines
+from gwm.cli.final_summary import result_lines
 from gwm.common.errors import GwmError
 from gwm.common.fingerprint import result_values
 from gwm.config import DecodeLimits, EvaluateConfig, ExportConfig, ReportConfig, SegmentConfig

@@ -9,7 +9,7 @@ from typing import Any
 import cv2
 import pytest
 
-from gwm.cli.last_words import is_partial
+from gwm.cli.final_summary import is_partial
 from gwm.cli.places import FORMATS as SINGLE_FILES
 from gwm.common.errors import GwmError
 from gwm.extras.export import written

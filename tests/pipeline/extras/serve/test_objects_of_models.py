@@ -16,7 +16,7 @@ from aiohttp.test_utils import TestClient, TestServer
 from torch import Tensor
 
 import gwm
-from gwm.cli.last_words import result_lines
+from gwm.cli.final_summary import result_lines
 from gwm.config import EvaluateConfig, ReportConfig, ServeConfig, TrainConfig
 from gwm.extras.evaluate import validation_images
 from gwm.extras.evaluate.evaluate import evaluate
@@ -208,7 +208,7 @@ def test_evaluate_and_validation_score_a_model_alike(
     assert all(
         part in page for part in ("box AP50", "<td>80.0</td>", 'alt="a.png: objects"', "a.png: ground truth")
     )
-    monkeypatch.setattr("gwm.cli.last_words.next_step", lambda *_: "open it")
+    monkeypatch.setattr("gwm.cli.final_summary.next_step", lambda *_: "open it")
     assert "box AP50 100.0" in result_lines(trained, "flow", str(tmp_path), 1.0)[1]
 
 

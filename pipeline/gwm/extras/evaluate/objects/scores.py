@@ -19,7 +19,13 @@ from gwm.media.images import Size
 from gwm.media.legend import Colour
 from gwm.report.page import Sample
 from gwm_model.config import MIN_CONFIDENCE
-from gwm_model.detector.metrics import Annotation, Comparison, average_precisions, count_error, match_boxes
+from gwm_model.detector.metrics import (
+    Annotation,
+    ImageComparison,
+    average_precisions,
+    count_error,
+    match_boxes,
+)
 from gwm_model.detector.objects import Box
 from gwm_model.postprocessing.components import separate_objects
 
@@ -28,7 +34,7 @@ CROWD_COLOUR = (160, 160, 160)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ComparedImage(Comparison):
+class ComparedImage(ImageComparison):
     """The true and the found objects of one image of the ground truth."""
 
     url: str
@@ -130,7 +136,7 @@ def object_scores(images: Sequence[ComparedImage], *, with_masks: bool) -> Objec
     )
 
 
-def precision_scores(images: Sequence[Comparison], *, with_masks: bool) -> dict[str, float]:
+def precision_scores(images: Sequence[ImageComparison], *, with_masks: bool) -> dict[str, float]:
     """Returns the `ap` and `ap50` of boxes, and `with_masks` also `mask_ap` and `mask_ap50`."""
     box_aps = average_precisions(images)
     scores = {"ap": float(box_aps.mean()), "ap50": float(box_aps[0])}

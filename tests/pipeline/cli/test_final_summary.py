@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
+from gwm.cli.final_summary import result_lines
 from gwm.cli.jobs import result_in_words
-from gwm.cli.last_words import result_lines
 from gwm.common.fingerprint import result_values
 from gwm.config import PrepareConfig
 from gwm.formats.dataset import Dataset
@@ -95,7 +95,7 @@ def test_three_lines_end_in_what_to_open_or_type(
 
 def test_a_terminal_gets_the_lines_and_a_program_json() -> None:
     summary = {"command": "export", "format": "coco"}
-    show = f"from gwm.cli.last_words import show_result; show_result({summary}, 'masks', '[x].json', 1.0)"
+    show = f"from gwm.cli.final_summary import show_result; show_result({summary}, 'masks', '[x].json', 1.0)"
     parent, child = pty.openpty()
     subprocess.run([sys.executable, "-c", show], stdout=child, check=True, env=os.environ | {"COLUMNS": "20"})
     os.close(child)

@@ -6,7 +6,7 @@ from functools import cache, cached_property
 from itertools import chain
 
 from gwm.formats.dataset import Dataset
-from gwm.formats.input_index import Ledger
+from gwm.formats.input_index import Manifest
 from gwm.formats.manifest import READERS, ShardEntry, checked_url, checked_urls, name_hash
 from gwm.formats.names import delete_image_files
 from gwm.formats.side_files import SideFiles
@@ -15,7 +15,7 @@ from gwm.inputs.lists import name_today
 from gwm.inputs.web import is_signed, public_url
 from gwm.io import storage
 from gwm.io.listing import in_order
-from gwm.resume.comparison import Comparison, name_below
+from gwm.resume.comparison import ResultMatcher, name_below
 from gwm.resume.corrections import correct_rows
 from gwm.resume.units import Input, Outcome, Settled, Status
 
@@ -35,22 +35,22 @@ class Findings:
     """Whether a list names finished inputs that are remote, so that it is not known if they have changed."""
 
 
-class Known:
+class FinishedInputs:
     """Looks up input files in the index of earlier runs' results; counts finished work and notes outdated results."""
 
     def __init__(
         self,
         dataset: Dataset,
-        ledger: Ledger,
+        manifest: Manifest,
         *,
         retry: bool,
         is_dry: bool = False,
         frames: bool | None = None,
     ) -> None:
         """If `frames` says how folders of images are read, the results of reading them otherwise are outdated."""
-        self._dataset, self._ledger, self._retry, self._is_dry = dataset, ledger, retry, is_dry
+        self._dataset, self._manifest, self._retry, self._is_dry = dataset, manifest, retry, is_dry
         self.findings = Findings()
-        self._comparison, self._frames = Comparison(ledger, dataset.root), frames
+        self._comparison, self._frames = ResultMatcher(manifest, dataset.root), frames
         self._outdated: dict[str, set[int] | None] = {}
         """The units to remove, each with the hashes of its outdated images, or None for the whole unit."""
         self._side_files, self._outdated_inputs = SideFiles(dataset), list[ShardEntry]()
@@ -64,31 +64,31 @@ class Known:
 
     def without_plain(self, sources: Sequence[Source]) -> Iterator[Source]:
         """Yields the input files except images that are done and unchanged, and listed files that were deleted."""
-        sources = [s for s in sources if s.version != MISSING or not self._ledger.has_lost(s)]
+        sources = [s for s in sources if s.version != MISSING or not self._manifest.has_lost(s)]
         plain, others = self._comparison.sift(sources)
         if listed := [source for source in sources if source.size_bytes is None]:
             self.findings.has_list = True
-            if len(self._ledger) and not self.findings.has_unchecked:
+            if len(self._manifest) and not self.findings.has_unchecked:
                 remote = [source.name for source in listed if not source.version]
-                self.findings.has_unchecked = bool((self._ledger.first_places(remote) >= 0).any())
-        self._count_units(self._ledger.units_at(plain))
+                self.findings.has_unchecked = bool((self._manifest.first_places(remote) >= 0).any())
+        self._count_units(self._manifest.units_at(plain))
         yield from others
 
     def as_before(self, source: Source) -> Source:
         """Returns an input URL with the name (maybe signed) and the kind (image or video) that earlier runs gave it."""
-        if source.size_bytes is not None or not len(self._ledger) or not is_web(source.url):
+        if source.size_bytes is not None or not len(self._manifest) or not is_web(source.url):
             return source
-        if public_url(source.url) != source.url and not self._ledger.knows(source.name):
+        if public_url(source.url) != source.url and not self._manifest.knows(source.name):
             source = replace(source, name=self._former_names.get(source.name, source.name))
         is_video = source.kind == "image" and any(
-            unit.entry.video_units for unit in self._ledger.find(source.name, None)
+            unit.entry.video_units for unit in self._manifest.find(source.name, None)
         )
         return replace(source, kind="video") if is_video else source
 
     @cached_property
     def _former_names(self) -> dict[str, str]:
         """Maps the names of web inputs to the names that older gwm versions gave them, which kept the URL's query."""
-        entries = self._ledger.entries
+        entries = self._manifest.entries
         names = [entry.input_name for entry in entries if entry.video_units]
         if not self._dataset.record.has_keys:
             of_photographs = (entry for entry in entries if not entry.video_units)
@@ -135,7 +135,7 @@ class Known:
             checked_url(self._dataset.url, source.name) not in self._checked
         )
         has_all = max_units == 0 or (entries and len(entries) >= max(each.video_units for each in entries))
-        is_reread = bool(begun) and source.name in self._ledger.archives_to_reread
+        is_reread = bool(begun) and source.name in self._manifest.archives_to_reread
         if has_all and not (is_unchecked and has_videos and begun) and not is_reread:
             self._count(entries, num_inputs=1, num_errors=sum(entry.num_errors for entry in entries))
             return None
@@ -200,8 +200,8 @@ class Known:
 
         With `tidy`, it first deletes outdated results.
         """
-        if (described := self._ledger.take_described()) and not self._is_dry:
-            correct_rows(self._dataset, described, self._ledger)
+        if (described := self._manifest.take_described()) and not self._is_dry:
+            correct_rows(self._dataset, described, self._manifest)
         if tidy and self._outdated:
             self._remove_outdated()
         self._outdated, self._outdated_inputs, self._outdated_images = {}, [], []
@@ -219,7 +219,7 @@ class Known:
         delete_image_files(self._outdated_images, output, of_images)
         for entry in (entry for entry in self._outdated_inputs if not entry.is_video):
             delete_image_files(output.photographs_in(entry), output, [entry.unit])
-        output.remove(self._outdated, self._ledger)
+        output.remove(self._outdated, self._manifest)
 
     def _count(self, entries: Sequence[ShardEntry], *, num_inputs: int, num_errors: int) -> None:
         for entry in entries:
