@@ -52,11 +52,13 @@ def index_as_begun(
 ) -> VideoIndex:
     """Returns a video's frame index (its frames' timestamps) at its true frame rate.
 
-    If an earlier version of gwm has already processed some of its `units`, the index keeps that version's frames.
+    If the output keeps the frames of begun videos, and has some of this video's `units`, the index selects as they did.
     """
     index = sandboxed(decode, probe, source).at_rate(decode.frame_rate)
     former = replace(index, selects_as_before=True)
-    if not output.record.has_old_times or np.array_equal(index.selected(decode), former.selected(decode)):
+    if not output.record.settings.keeps_frames_of_begun_videos or np.array_equal(
+        index.selected(decode), former.selected(decode)
+    ):
         return index
     is_begun = any(output.is_done(unit) or output.is_quarantined(unit) for unit in units(former))
     return former if is_begun else replace(index, is_retimed=True)

@@ -14,7 +14,6 @@ from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.model import Model, check_precision, with_shared_weights
 from gwm.formats.record import DatasetRecord
-from gwm.inputs.archives import ALL_FIELDS
 from gwm.inputs.kinds import Source
 from gwm.io import config_paths, storage
 from gwm.media.value_range import check_old_range, value_range
@@ -46,9 +45,7 @@ def resolve(
     config = with_original_decoding(config, sources, existing)
     values = {**result_values(config), **(contents or {})}
     if existing is not None:
-        if values.get("decode.tar_field") == ALL_FIELDS and not existing.has_samples:
-            del values["decode.tar_field"]
-        values = with_moved_files(values, existing)
+        values = with_moved_files(existing.without_implied(values), existing)
     return Job(
         command=command,
         config=config_paths.with_absolute_paths(with_devices(config) if has_network else config),
@@ -67,15 +64,14 @@ def with_original_decoding(
     """
     if isinstance(config, TrainConfig):  # it reads flow shards, and decodes no input
         return config
-    decode: Any = config.decode
-    if existing:
-        tar_field, skip_noai = existing.text("decode.tar_field"), decode.skip_noai
-        if not existing.has_samples:
-            tar_field, skip_noai = ALL_FIELDS, bool(skip_noai)
-        decode = replace(decode, tar_field=decode.tar_field or tar_field, skip_noai=skip_noai)
-        decode = existing.list_options(decode) if existing.knows_layouts else decode
-    if existing and existing.due_tiff_checks and not decode.value_range:
-        check_old_range(sources, decode, existing.value_range, of_all_formats=existing.may_clip_objects)
+    decode: Any = existing.decode_options(config.decode) if existing else config.decode
+    if existing and existing.settings.due_tiff_checks and not decode.value_range:
+        check_old_range(
+            sources,
+            decode,
+            existing.value_range,
+            of_all_formats=existing.settings.rechecks_range_of_all_formats,
+        )
     if not decode.value_range and (
         found := existing.value_range if existing else value_range(sources, decode)
     ):

@@ -57,7 +57,11 @@ def flow_job(config: PrepareConfig, videos: JobInputs) -> Job[PrepareConfig]:
     config = config if config.estimate_flow.has_network else replace(config, device="cpu")
     existing, share_px = read_record(config.output), 0
     if config.decode.spread_frames is not None:
-        share_px = existing.even_sampling_px if existing else CHEAP_DECODING_PX // max(1, videos.num_videos())
+        share_px = (
+            existing.settings.even_sampling_px
+            if existing
+            else CHEAP_DECODING_PX // max(1, videos.num_videos())
+        )
     job = resolve(
         "prepare", config, existing, {"even_sampling_px": share_px} if share_px else {}, sources=videos
     )

@@ -154,7 +154,7 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
         clips = (own for some in passes(len(kept), decode) for own in spread(some))
         record = self._output.record
         num_pixels = int(kept[-1] - kept[0] + 1) * index.height_px * index.width_px
-        if not record.samples_keyframes or num_pixels <= record.even_sampling_px:
+        if not record.settings.samples_keyframes or num_pixels <= record.settings.even_sampling_px:
             return zip(clips, repeat(anchor_positions(len(kept), BACKGROUND_FRAMES)))
         gops = Gops(keyframes_before(index)[kept])
         moved = gops.sampled(clips, decode.spread_frames or 1, lead=max(NEARBY_FRAMES, -min(gaps)))

@@ -114,9 +114,9 @@ class Dataset:
         if not storage.create_bytes(storage.join(storage.absolute(url), FILE), encoded):
             found = read_record(url) or new
         found.check_same(new, url)
-        if new.inputs and not found.is_shared and not found.is_made_of(new.inputs):
+        if new.inputs and not found.has_other_inputs and not found.is_made_of(new.inputs):
             update_record(url, found.values, shared=True)
-            found = replace(found, is_shared=True)
+            found = replace(found, has_other_inputs=True)
         if found.method != new.method:
             say_once(
                 f"gwm: {url} was started by an earlier version of gwm, whose masks are less accurate. New masks use "

@@ -1,4 +1,4 @@
-"""Reads and writes dataset.json, which says how an output was made. Only this module handles its older versions."""
+"""Reads and writes dataset.json, which says how an output was made."""
 
 import json
 from collections.abc import Collection, Mapping, Sequence
@@ -10,28 +10,22 @@ from gwm.common.errors import GwmError, parsing
 from gwm.common.fingerprint import Scalar, digest
 from gwm.config import DecodeLimits
 from gwm.formats import ownership
+from gwm.formats.settings import Kind as Kind
+from gwm.formats.settings import OutputSettings, keys_of_new_output, settings_of
+from gwm.inputs.archives import ALL_FIELDS
 from gwm.io import storage
 from gwm_model.detector.objects import Category
 
 FILE = "dataset.json"
 
 Limits = TypeVar("Limits", bound=DecodeLimits)
-Kind = Literal["flow", "masks", "model"]
 Naming = Literal["full", "stem", "released"]
 """The naming scheme of user-facing files: `full` as in `names.file_url`, `stem` without the image's suffix, and
 `released` for older datasets that record none, in which `a.png` and `a.png.jpg` share a file."""
-TiffCheck = Literal["decoding", "assumptions"]
-"""A search for results of misread TIFFs. `decoding` finds those whose axes and bands were ignored. `assumptions` finds
-those with a wrong guess about unnamed axes, the main image, a fourth band or pixels without data."""
 
-TIFF_CHECKS: Mapping[TiffCheck, str] = {"decoding": "tiff_axes", "assumptions": "tiff_assumptions"}
-"""For each check, the key in dataset.json of the outputs that do not need it."""
 MASK_METHOD = 8
-"""The version of the masking method, stored in shard metadata and dataset.json. Method 1 (if none is stored) used edges
-but not colours, and resized every image to one shape. In 2, crop refinement could remove half an object, and in 3 it
-was less accurate on still images. Up to 4, colour refinement cut off thin parts and faint fragments remained. Up to 5,
-a linear probe's output was upsampled bilinearly and the cut smoothed more. Up to 6, letterboxing counted as part of the
-image. Up to 7, transparency and colour profiles were ignored."""
+"""The version of the masking method, stored in shard metadata and dataset.json; 1 if none is stored. It rises when the
+masks of the same model and options change, so that a rerun can warn that its output mixes two methods."""
 IN_WORDS = {
     **dict.fromkeys(("images", "videos", "flow"), "from {0}, not from {1}"),
     "model_sha256": "with another model",
@@ -63,53 +57,19 @@ class DatasetRecord:
     method: int = MASK_METHOD
     kept_types: tuple[tuple[str, str], ...] = ()
     """The masks' `keep_columns`, each with its Arrow type."""
-    auto_int8: bool = True
-    """Whether precision=auto may choose int8. False for masks started without int8, for consistency."""
-    has_keys: bool = True
-    """Whether masks have the columns `key`, `archive` and `position`. Outputs started without them stay without, as all
-    shards must have the same columns, and accept no archives."""
-    has_times: bool = True
-    """Whether masks have the columns `pts_s` and `box`. Outputs started without them stay without."""
-    has_object_scores: bool = True
-    """Whether masks have the column `object_score`. Outputs started without it stay without."""
-    stills_as_frames: bool = False
-    """Whether the masks were started by a version that prepared still images for the network as it does frames."""
+    settings: OutputSettings = field(default_factory=OutputSettings)
     frames_as_stills: bool = False
     """Whether video frames are segmented as still images are, so that the instance head finds their objects."""
     class_name: str = ""
     """What the masks' objects are called, if their model was fitted to examples of one class."""
     classes: tuple[Category, ...] = ()
     """The classes of the masks' objects, if their model tells several apart."""
-    has_probe: bool = True
-    """False if training was started by a version whose default head had no probe, and that held out no videos."""
-    has_samples: bool = True
-    """False if the output was started by a version that read every field of tar samples and ignored X-Robots-Tag."""
-    knows_layouts: bool = True
-    """False if the output was started by a version that ignored clips in lists and read annotations as inputs."""
-    knows_recordings: bool = True
-    """False if the output was started by a version that took clips, copies and resolutions of one video for several."""
-    samples_keyframes: bool = True
-    """False if the flow was started by a version that sampled frames without regard to keyframes."""
-    even_sampling_px: int = 0
-    """Flow is sampled without regard to keyframes from videos whose frames together have at most so many pixels."""
-    may_use_teacher: bool = True
-    """False if training was started by a version whose instance head learned only from connected components."""
-    steps_follow_batch: bool = True
-    """False if training was started by a version whose default number of steps ignored the batch size."""
     listing: str = ""
     """For a model trained from images or videos: a digest of the names and sizes of the first run's inputs."""
     stamps: str = ""
     """For such a model: a digest of the versions of those inputs; empty once they have moved."""
-    is_shared: bool = False
-    """Whether runs with other `inputs` have written here too. True if the output was started by an earlier version."""
-    has_old_frames: bool = False
-    """Whether the output was started by a version that numbered the frames of some videos differently."""
-    has_old_times: bool = False
-    """Whether the output was started by a version that timed some videos' frames differently and accepted any ROI."""
-    due_tiff_checks: tuple[TiffCheck, ...] = ()
-    """The checks that each TIFF with results must pass once. The recorded value range is doubtful if there are any."""
-    may_clip_objects: bool = False
-    """Whether the recorded value range may miss sparse objects, in inputs of any format."""
+    has_other_inputs: bool = False
+    """Whether runs with other `inputs` may have written here too."""
     has_roi: bool = False
     """Whether the output was made with `decode.roi` or `decode.ignore`."""
     inputs: str = ""
@@ -142,9 +102,26 @@ class DatasetRecord:
             name: getattr(limits, name) or self.text(f"decode.{name}")
             for name in ("url_column", "clip_column")
         }
-        if self.knows_layouts:
+        if self.settings.reads_layouts:
             return replace(limits, **columns)  # type: ignore[arg-type]
         return replace(limits, url_column=columns["url_column"], clip_column="none", read_annotations=True)
+
+    def recorded_list_options(self, limits: Limits) -> Limits:
+        """Returns `list_options` without the values that the settings imply, which are no part of a job's options."""
+        return self.list_options(limits) if self.settings.reads_layouts else limits
+
+    def decode_options(self, limits: Limits) -> Limits:
+        """Returns `limits` with all unset options for reading inputs as the output's first run had them."""
+        tar_field = ALL_FIELDS if self.settings.reads_all_tar_fields else self.text("decode.tar_field")
+        limits = replace(limits, tar_field=limits.tar_field or tar_field)
+        if not self.settings.skips_noai_by_default:
+            limits = replace(limits, skip_noai=bool(limits.skip_noai))
+        return self.recorded_list_options(limits)
+
+    def without_implied(self, values: Mapping[str, Scalar]) -> dict[str, Scalar]:
+        """Returns a job's values without those that `decode_options` took from the settings, which are not recorded."""
+        is_implied = self.settings.reads_all_tar_fields and values.get("decode.tar_field") == ALL_FIELDS
+        return _without(values, ["decode.tar_field"] if is_implied else [])
 
     def check_same(self, new: "DatasetRecord", url: str, unknown: Collection[str] = ()) -> None:
         """Raises GwmError if `new` differs from this dataset.json in kind, schema or options: it cannot resume."""
@@ -178,34 +155,21 @@ def encode_record(
         "config": {**values},
         "root": root,
         "names": "stem" if "names" in values else "full",
-        "samples": True,
-        "layouts": True,
-        "recordings": True,
-        **dict.fromkeys(TIFF_CHECKS.values(), True),
+        **keys_of_new_output(kind),
     }
-    if kind == "model":
-        content |= {"probe": True, "steps_follow_batch": True, "teacher": True}
-    else:
-        content |= {"frames_as_shown": True, "times_as_shown": True, "shared": False}
-    if kind == "flow":
-        content |= {"keyframes": True}
+    if kind != "model":
+        content["shared"] = False
     if kind == "masks":
-        content |= {
-            "method": MASK_METHOD,
-            "auto_int8": True,
-            "keys": True,
-            "times": True,
-            "object_scores": True,
-            "few_shapes": True,
-        }
-        content |= {"kept_types": [*kept_types]} if kept_types else {}
+        content["method"] = MASK_METHOD
+    if kind == "masks" and kept_types:
+        content["kept_types"] = [*kept_types]
     return (json.dumps(content, indent=1, sort_keys=True) + "\n").encode()
 
 
 def parse_record(encoded: bytes) -> DatasetRecord:
     """Parses a dataset.json that any version of gwm wrote."""
     found = json.loads(encoded)
-    values, is_other = {**found["config"]}, found["kind"] != "masks"
+    values = {**found["config"]}
     return DatasetRecord(
         kind=found["kind"].strip(),
         schema_version=found.get("schema_version"),
@@ -215,29 +179,13 @@ def parse_record(encoded: bytes) -> DatasetRecord:
         naming=found.get("names", "released"),
         method=found.get("method", 1),
         kept_types=tuple((name, kind) for name, kind in found.get("kept_types", ())),
-        auto_int8=bool(found.get("auto_int8", is_other)),
-        has_keys=bool(found.get("keys", is_other)),
-        has_times=bool(found.get("times", is_other)),
-        has_object_scores=bool(found.get("object_scores", is_other)),
-        stills_as_frames=not found.get("few_shapes", is_other),
+        settings=settings_of(found),
         frames_as_stills=bool(values.get("frames_as_stills")),
         class_name=str(values.get("class_name", "")),
         classes=tuple(Category(*pair) for pair in json.loads(values.get("model_classes", "[]"))),
-        has_probe="probe" in found,
-        has_samples="samples" in found,
-        knows_layouts="layouts" in found,
-        knows_recordings="recordings" in found,
-        samples_keyframes="keyframes" in found,
-        even_sampling_px=int(values.get("even_sampling_px", 0)),
-        may_use_teacher="teacher" in found,
-        steps_follow_batch="steps_follow_batch" in found,
         listing=str(found.get("listing", "")),
         stamps=str(found.get("stamps", "")),
-        is_shared=bool(found.get("shared", True)),
-        has_old_frames=not found.get("frames_as_shown"),
-        has_old_times=not found.get("times_as_shown"),
-        due_tiff_checks=tuple(check for check, key in TIFF_CHECKS.items() if not found.get(key)),
-        may_clip_objects=not found.get("tiff_axes"),
+        has_other_inputs=bool(found.get("shared", True)),
         has_roi="regions" in values,
         inputs=str(values.get("images") or values.get("videos") or ""),
         value_range=tuple(json.loads(values.get("decode.value_range", "[]"))),

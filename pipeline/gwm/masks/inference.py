@@ -56,10 +56,10 @@ def predictor_of(job: Job[SegmentConfig], device: str, num_threads: int) -> Pred
     if model is None:
         raise ValueError("segmenting needs a model")
     set_up_torch(num_threads, device)
-    if config.precision == "auto" and not output.record.auto_int8:
+    if config.precision == "auto" and not output.record.settings.allows_int8:
         config = replace(config, precision=precision_on(device, "auto"))
     predictor = open_finder(config, model, device).with_options(
-        with_instances=config.write_objects, stills_as_frames=output.record.stills_as_frames
+        with_instances=config.write_objects, stills_as_frames=output.record.settings.prepares_stills_as_frames
     )
     if model.url == storage.join(output.url, "model") and tuple(config.input_scales) == (1.0,):
         predictor = predictor.with_options(cached_logits=read_cached_logits(model.url))

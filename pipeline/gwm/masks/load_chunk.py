@@ -120,7 +120,7 @@ class ChunkLoader:
 
     def _still_options(self) -> dict[str, Any]:
         """Returns the arguments with which a chunk's images or frames are read as still images."""
-        config, as_frames = self._config, self._job.output.record.stills_as_frames
+        config, as_frames = self._config, self._job.output.record.settings.prepares_stills_as_frames
         tiles = int(config.tiles or 1)
         downscaler = self._model.downscaler(config.refine, tiles, as_frames=as_frames)
         return {

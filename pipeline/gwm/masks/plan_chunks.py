@@ -266,7 +266,7 @@ def chunk_sizes(job: Job[SegmentConfig]) -> Iterator[int]:
     own = job.config.chunk_images
     yield own
     yield from sorted({int(job.values.get("chunk_images") or own), *job.output.added_chunk_sizes()} - {own})
-    if job.config.write_objects and not job.output.record.has_times:
+    if job.config.write_objects and not job.output.record.settings.writes_times:
         yield WHOLE_VIDEO
 
 

@@ -39,7 +39,7 @@ class WriteMaskShard(LastStage[MaskedChunk]):
             "confidences": config.write_objects and self._model is not None and self._model.finds_instances,
             "classes": bool(self.output.record.classes),
             "alpha": config.write_alpha,
-            "scores": self.output.record.has_object_scores,
+            "scores": self.output.record.settings.writes_object_scores,
         }
         table = mask_table(masks, source=chunk.source, segments=config.write_segments, **columns)
         errors = [mask.error for mask in masks]
@@ -52,7 +52,7 @@ class WriteMaskShard(LastStage[MaskedChunk]):
         table = with_times_and_boxes(table, video.pts_s if video else (), self.output, masks)
         keys = chunk.keys if video or chunk.archive else with_errors(chunk.keys, list(map(bool, errors)))
         metadata = {**table.schema.metadata, **shard_metadata(keys, chunk.video_units, chunk.versions)}
-        if video and video.clock and self.output.record.has_times:
+        if video and video.clock and self.output.record.settings.writes_times:
             metadata |= video.clock.as_metadata()
         for url, content in unit.files.items():
             ownership.write_bytes(url, content)

@@ -87,10 +87,10 @@ class FinishedInputs:
 
     @cached_property
     def _former_names(self) -> dict[str, str]:
-        """Maps the names of web inputs to the names that older gwm versions gave them, which kept the URL's query."""
+        """Maps the names of web inputs to their names in the output, if these kept the URL's query."""
         entries = self._manifest.entries
         names = [entry.input_name for entry in entries if entry.video_units]
-        if not self._dataset.record.has_keys:
+        if not self._dataset.record.settings.strips_url_queries:
             of_photographs = (entry for entry in entries if not entry.video_units)
             names += chain.from_iterable(in_order(self._dataset.photographs_in, of_photographs, READERS))
         return {name_today(name): name for name in names if "?" in name or "@" in name}
@@ -125,13 +125,13 @@ class FinishedInputs:
                 self._take_out(source.name, unit.entry)
             else:
                 begun.append(unit.entry)
-        if self._frames or (not begun and self._dataset.record.has_old_frames):
+        if self._frames or (not begun and self._dataset.record.settings.rechecks_frame_numbers):
             for name, entry in self._comparison.stills_in(source):
                 self._take_out(name, entry)
                 self._outdated_images.append(name)
         entries = [entry for entry in begun if not (self._retry and entry.num_errors)]
         has_videos = source.kind != "archive" or any(entry.is_video for entry in begun)
-        is_unchecked = self._dataset.record.has_old_frames and (
+        is_unchecked = self._dataset.record.settings.rechecks_frame_numbers and (
             checked_url(self._dataset.url, source.name) not in self._checked
         )
         has_all = max_units == 0 or (entries and len(entries) >= max(each.video_units for each in entries))

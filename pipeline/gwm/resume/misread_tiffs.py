@@ -16,7 +16,7 @@ from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.input_index import Manifest
 from gwm.formats.manifest import FOLDER, READERS, name_digest
-from gwm.formats.record import TiffCheck
+from gwm.formats.settings import TiffCheck
 from gwm.inputs.files import open_input, present, read_contents
 from gwm.inputs.image_files import image_bytes, max_pixels_here
 from gwm.inputs.kinds import TIFF_SUFFIXES, Source, is_web, member_at, suffix_of
@@ -63,7 +63,7 @@ class MisreadTiffs:
     def __init__(self, output: Dataset, limits: DecodeLimits) -> None:
         self._output = output
         self._limits = limits
-        self._checks = output.record.due_tiff_checks
+        self._checks = output.record.settings.due_tiff_checks
         self._checked = _checked_digests(output)
         self._is_misread: dict[str, bool] = {}
         """The inputs that this run has checked, but not yet recorded as checked."""
@@ -124,7 +124,7 @@ class MisreadTiffs:
 
 def unchecked_stacks(output: Dataset, check: TiffCheck = "decoding") -> set[str]:
     """Returns the names of the TIFFs that have results as videos, and for which this check is still due."""
-    if check not in output.record.due_tiff_checks:
+    if check not in output.record.settings.due_tiff_checks:
         return set()
     checked = _checked_digests(output)
     stacks = (

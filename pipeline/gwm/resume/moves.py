@@ -60,7 +60,9 @@ def follow_move(
                 moved = _moved(output, root, storage.absolute(spec) if root == folder else None)
                 if not writes:
                     return moved
-                update_record(output.url, moved.record.values, root=root, shared=moved.record.is_shared)
+                update_record(
+                    output.url, moved.record.values, root=root, shared=moved.record.has_other_inputs
+                )
                 say_once(
                     f"gwm: the inputs of {output.url} have moved from {output.root} to {root}.", logging.INFO
                 )
@@ -151,8 +153,12 @@ def _moved(output: Dataset, root: str, inputs: str | None = None) -> Dataset:
         for key, value in output.record.values.items()
     }
     # A list of another name may be another list, which has some of the same entries.
-    is_shared = output.record.is_shared or output.record.inputs[len(output.root) :] != inputs[len(root) :]
-    record = replace(output.record, root=root, inputs=inputs, values=values, is_shared=is_shared)
+    has_other_inputs = (
+        output.record.has_other_inputs or output.record.inputs[len(output.root) :] != inputs[len(root) :]
+    )
+    record = replace(
+        output.record, root=root, inputs=inputs, values=values, has_other_inputs=has_other_inputs
+    )
     return replace(output, root=root, record=record)
 
 

@@ -74,7 +74,9 @@ class JobInputs:
             self.output = found = follow_move(
                 found, self.spec, config.decode, self.manifest, writes=not is_dry
             )
-        self._misread = MisreadTiffs(found, config.decode) if found and found.record.due_tiff_checks else None
+        self._misread = (
+            MisreadTiffs(found, config.decode) if found and found.record.settings.due_tiff_checks else None
+        )
         self.root = (found and found.root) or input_root(self.spec)
         self.kinds: set[Kind] = {*get_args(Kind)}
         """The kinds that the inputs may have; after a complete listing, the kinds that they do have."""
@@ -123,10 +125,10 @@ class JobInputs:
             self.spec,
             self.root,
             frames=frames,
-            archives=not stills or self._record.has_keys,
+            archives=not stills or self._record.settings.reads_archives,
             keep_columns=() if isinstance(config, PrepareConfig) else config.keep_columns,
             limits=limits,
-            all_resolutions=not self._record.knows_recordings,
+            all_resolutions=not self._record.settings.groups_recordings,
             stills=stills,
         )
 
@@ -155,7 +157,7 @@ class JobInputs:
         self._mark_misread(sources, manifest)
         recordings = (
             RecordingGroups.of(sources, manifest, self._checksums)
-            if self._record.knows_recordings
+            if self._record.settings.groups_recordings
             else RecordingGroups()
         )
         self.shares = share_budget(config, sources, manifest, recordings, lambda: self._videos_of_an_archive)
@@ -213,7 +215,7 @@ class JobInputs:
         return self._manifest
 
     def _watching(self, manifest: Manifest) -> Manifest:
-        if isinstance(self.config, SegmentConfig) and self._record.has_keys:
+        if isinstance(self.config, SegmentConfig) and self._record.settings.writes_keys:
             manifest.watch_rows(keeps_columns=bool(self._record.kept_types))
         return manifest
 
@@ -313,9 +315,9 @@ class JobInputs:
 
         @cache  # most runs miss no input, and need no request for this
         def matches() -> Callable[[str], bool]:
-            is_own = not dataset.record.is_shared and dataset.record.is_made_of(self.spec)
+            is_own = not dataset.record.has_other_inputs and dataset.record.is_made_of(self.spec)
             if is_own and self.config.prune:  # another job may have joined since this one began
-                is_own = not (read_record(dataset.url) or dataset.record).is_shared
+                is_own = not (read_record(dataset.url) or dataset.record).has_other_inputs
             # A query is not recorded, and may choose the list.
             has_query = is_web(self.spec) and "?" in self.spec
             return (lambda _: True) if is_own and not has_query else matched_by(self.spec)

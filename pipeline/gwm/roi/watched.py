@@ -61,7 +61,7 @@ class RegionsOfInterest:
         if not output.record.has_roi or storage.create_bytes(url, json.dumps(self._by_option).encode()):
             return
         if (before := RegionsOfInterest.of(output))._by_option != self._by_option:
-            if output.record.has_old_times and before._by_option == self._without_units():
+            if not output.record.settings.converts_roi_units and before._by_option == self._without_units():
                 say_once(
                     f"gwm: {printable(output.url)} keeps reading decode.roi or decode.ignore in the wrong units, "
                     "because an earlier version started it so: use a new output."
@@ -114,7 +114,9 @@ class RegionsOfInterest:
     def check_video(self, name: str, index: VideoIndex, output: Dataset) -> list[str]:
         """Returns warnings about a video's regions. Raises UnitError if they clearly do not fit the video."""
         found = self._misfits(name, (index.height_px, index.width_px), index.look)
-        if (certain := [each for each in found if each.is_certain]) and not output.record.has_old_times:
+        if (
+            certain := [each for each in found if each.is_certain]
+        ) and output.record.settings.refuses_misfit_roi:
             error = UnitError(certain[0].reason)
             error.is_passing = True  # the next run may have another region for it
             raise error

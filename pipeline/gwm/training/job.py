@@ -83,15 +83,15 @@ def begin_training(config: TrainConfig, *, adds_probe: bool = True) -> TrainingP
         segmenter.instance_head = segmenter.class_name = None
     elif segmenter.is_fitted_to_boxes:
         say("gwm: the initial model's instance head was fitted to examples, and is kept as it is.")
-    elif existing is not None and not existing.may_use_teacher:
-        segmenter.instance_head = None  # the version that started this training made a new one
+    elif existing is not None and not existing.settings.keeps_initial_instance_head:
+        segmenter.instance_head = None
 
     if existing is not None:
         _continue_output(job, existing, is_extended=start == "extended")
     job = job.begin()
     flow = begun or flow_of_training(job.output.url, flow)
 
-    if adds_probe and job.output.record.has_probe and segmenter.residual_head is not None:
+    if adds_probe and job.output.record.settings.trains_probe and segmenter.residual_head is not None:
         segmenter.residual_head.add_probe()
     has_probe = segmenter.object_probe is not None
     num_steps = config.num_steps or _steps(config, flow, existing, has_probe=has_probe)
@@ -161,11 +161,13 @@ def default_steps(config: TrainConfig, flow: FlowDataset, begun: DatasetRecord |
             and config.objective.suits_residual_head
             and segmenter.backbone.name == BackboneConfig().name
         )
-    return _steps(config, flow, begun, has_probe=is_residual and (begun is None or begun.has_probe))
+    return _steps(
+        config, flow, begun, has_probe=is_residual and (begun is None or begun.settings.trains_probe)
+    )
 
 
 def _steps(config: TrainConfig, flow: FlowDataset, begun: DatasetRecord | None, *, has_probe: bool) -> int:
-    batch_size = config.batch_size if begun is None or begun.steps_follow_batch else STEP_FRAMES
+    batch_size = config.batch_size if begun is None or begun.settings.scales_steps_with_batch else STEP_FRAMES
     return steps_for(flow.num_frames, has_probe=has_probe, batch_size=batch_size)
 
 
@@ -219,7 +221,7 @@ def video_split(training: TrainingPlan) -> VideoSplit | None:
     """Splits the videos into training and validation; None if comparing with the built-in model is not possible."""
     segmenter, job = training.segmenter, training.job
     is_comparable = segmenter.config.backbone.frozen and segmenter.general_probe() is not None
-    if not (job.output.record.has_probe and is_comparable) or job.config.objective.is_published:
+    if not (job.output.record.settings.trains_probe and is_comparable) or job.config.objective.is_published:
         return None
     split = split_videos(training.flow)
     return split if split and (split.holds_out or segmenter.object_probe is not None) else None
@@ -238,7 +240,7 @@ def train_segmenter(run: Run, training: TrainingPlan) -> TrainingState:
         for part in flow.parts() if running.is_main else ():
             run.logger.log_dataset(part.dataset.url, part.shards, context="training")
         log = TrainingLog(job.output.url, run.logger, running.progress)
-        if job.output.record.knows_recordings:
+        if job.output.record.settings.groups_recordings:
             flow = with_recordings(flow)
         split = video_split(replace(training, flow=flow)) if running.is_main else None
         work = TrainJob(
@@ -248,10 +250,10 @@ def train_segmenter(run: Run, training: TrainingPlan) -> TrainingState:
             events=Listener(log.take),
             split=split,
             trains_instances=(with_head := running.is_main and training.trains_instances),
-            sam=load_sam_for_labels(job.config, may_use=job.output.record.may_use_teacher)
+            sam=load_sam_for_labels(job.config, may_use=job.output.record.settings.may_label_with_sam)
             if with_head
             else None,
-            calibrates=job.output.record.may_use_teacher,
+            calibrates=job.output.record.settings.calibrates_instance_head,
         )
         with log.nested:
             if running.executor.on_ray:

@@ -167,7 +167,7 @@ def is_useless(prepare: PrepareConfig, videos: Sequence[Source]) -> bool:
     begun = Dataset.found(prepare.output)
     if begun is None:
         return False
-    if not begun.record.knows_recordings and any(video.span_s for video in videos):
+    if not begun.record.settings.groups_recordings and any(video.span_s for video in videos):
         return True
     differs = bool(prepare.decode.value_range) and begun.record.value_range != tuple(
         prepare.decode.value_range

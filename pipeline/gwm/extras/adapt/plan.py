@@ -136,8 +136,8 @@ def check_rerun(config: AdaptConfig, sources: Iterable[Source]) -> None:
 def inputs_of(config: AdaptConfig | DistillConfig) -> Iterator[Source]:
     """The inputs that `images` names, read as an earlier run into this output has read them."""
     begun = read_record(config.output) or DatasetRecord()
-    limits = begun.list_options(config.decode) if begun.knows_layouts else config.decode
-    every = not begun.knows_recordings
+    limits = begun.recorded_list_options(config.decode)
+    every = not begun.settings.groups_recordings
     return find_images(
         config.images, frames=config.frames, archives=True, limits=limits, all_resolutions=every
     )
@@ -188,7 +188,9 @@ def chosen_inputs(config: AdaptConfig, sources: Iterable[Source]) -> tuple[list[
     photographs, videos = Spread[Source](config.max_photographs), Spread[Source](num_videos)
     archives, further, cut = Spread[Source](ARCHIVES_OPENED), Spread[Source](num_videos), set[int]()
     for source in sources:
-        recording = hash(recording_of(source.name)) if source.span_s and begun.knows_recordings else None
+        recording = (
+            hash(recording_of(source.name)) if source.span_s and begun.settings.groups_recordings else None
+        )
         of_videos = further if recording in cut else videos
         {"image": photographs, "archive": archives}.get(source.kind, of_videos).add(source)
         cut.update(() if recording is None else [recording])

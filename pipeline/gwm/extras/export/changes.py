@@ -86,7 +86,7 @@ class InputChanges:
             return ""
         remedy = f"rerun {self._command}"
         if change in ("deleted", "moved", "unlisted"):
-            can_prune = not (self.output.record.is_shared and suffix_of(self.spec) in LIST_SUFFIXES)
+            can_prune = not (self.output.record.has_other_inputs and suffix_of(self.spec) in LIST_SUFFIXES)
             remedy += " with prune=true" if can_prune else " with a new output"
         return (
             f"{counted(len(names), 'input')} of {self.output.url}, such as {printable(min(names))}, "
@@ -179,7 +179,7 @@ class _ChangeSearch:
 
     def compare_all(self, *, with_keys: bool) -> InputChanges:
         """Lists all inputs, and returns their changes. Raises GwmError if they cannot be listed."""
-        if with_keys and self._output.record.has_keys:
+        if with_keys and self._output.record.settings.writes_keys:
             self._manifest.watch_rows(keeps_columns=False)
         sources = self._list_inputs()
         with Progress("comparison", unit="inputs") as progress:
@@ -217,8 +217,8 @@ class _ChangeSearch:
             self._spec,
             self._root,
             frames=partial(was_video, self._manifest, self._root),
-            archives=record.has_keys,
-            all_resolutions=not record.knows_recordings,
+            archives=record.settings.reads_archives,
+            all_resolutions=not record.settings.groups_recordings,
             limits=self._limits,
         )
 
@@ -233,7 +233,7 @@ class _ChangeSearch:
         if not names:
             return
         record = self._output.record
-        is_only_listing = not record.is_shared and record.is_made_of(self._spec)
+        is_only_listing = not record.has_other_inputs and record.is_made_of(self._spec)
         is_list_file = suffix_of(self._spec) in LIST_SUFFIXES
         self.compare_named(names, "unlisted" if is_only_listing or is_list_file else None)
         self._mark_moved()
@@ -286,7 +286,9 @@ class _ChangeSearch:
     def _may_have_been_processed(self, source: Source) -> bool:
         """Returns whether an input without a shard has failed or was skipped, or may have one under a former name."""
         has_query = is_web(source.url) and public_url(source.url) != source.url
-        return self._skipped_or_failed.knows(source.name) or (has_query and not self._output.record.has_keys)
+        return self._skipped_or_failed.knows(source.name) or (
+            has_query and not self._output.record.settings.strips_url_queries
+        )
 
     @cached_property
     def _skipped_or_failed(self) -> Manifest:

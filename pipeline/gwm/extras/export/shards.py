@@ -172,9 +172,12 @@ def _misnumbered_shards(config: ExportConfig, inputs: Inputs) -> dict[str, int]:
     guessed = unchecked_stacks(dataset, "assumptions")
     is_misnumbered: dict[str, bool] = {}
     num_rows_by_shard = {}
-    for entry in dataset.entries() if dataset.record.has_old_frames or stacks or guessed else ():
+    for entry in (
+        dataset.entries() if dataset.record.settings.rechecks_frame_numbers or stacks or guessed else ()
+    ):
         is_unchecked = entry.source in stacks or (
-            dataset.record.has_old_frames and checked_url(dataset.url, entry.input_name) not in checked
+            dataset.record.settings.rechecks_frame_numbers
+            and checked_url(dataset.url, entry.input_name) not in checked
         )
         if entry.is_video and (is_unchecked or entry.source in guessed):
             shard = dataset.shard_url(entry.unit)

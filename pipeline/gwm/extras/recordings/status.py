@@ -7,7 +7,6 @@ from typing import Literal, NamedTuple
 from gwm.common.console import printable
 from gwm.extras.recordings.events import Activity, timecode
 from gwm.formats.dataset import Dataset, quarantine_entry
-from gwm.formats.input_index import Manifest
 from gwm.formats.manifest import ShardEntry
 from gwm.formats.validation import LEAST_AGREEMENT, Checks
 from gwm.inputs.kinds import Source

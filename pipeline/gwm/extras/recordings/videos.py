@@ -68,7 +68,7 @@ def _summarise_shards(output: Dataset, entries: Sequence[ShardEntry]) -> list[_S
     """Reads a few columns of one video's shards, and returns their summaries in the order of their frames."""
     pts_column = own_column(output, "pts_s")
     column_names = ["frame_index", "height_px", "width_px"]
-    if output.record.has_times:
+    if output.record.settings.writes_times:
         column_names.append(pts_column)
 
     def summarise(entry: ShardEntry) -> _ShardSummary:
@@ -119,7 +119,7 @@ class VideoMasks:
         self.clock = self._shards[0].clock or Clock(0.0, 1 / FPS, "")
         if not all(shard.clock and shard.clock.num_masks for shard in self._shards):
             self._correct_times(images)
-        if output.record.has_old_times and all(self.size_px):
+        if not output.record.settings.refuses_misfit_roi and all(self.size_px):
             RegionsOfInterest.of(output).say_misfits(self.name, self.size_px)
 
     def _correct_times(self, images: str | None) -> None:
@@ -128,7 +128,7 @@ class VideoMasks:
         try:
             index = self._probe_video(images)
         except (GwmError, UnitError) as error:
-            if not output.record.has_times:
+            if not output.record.settings.writes_times:
                 raise GwmError(
                     f"An earlier version made {output.url} without times, and {self.name} cannot be read for them "
                     f"({str(error).rstrip('.')}): images= gives the path of the videos."
@@ -160,7 +160,11 @@ class VideoMasks:
         video = inputs.video(self.first_row())
         index = sandboxed(self._limits, probe, video)
         entry = self.entries[0]
-        is_file = self._output.record.has_times and video.kind == "video" and entry.input_name == self.name
+        is_file = (
+            self._output.record.settings.writes_times
+            and video.kind == "video"
+            and entry.input_name == self.name
+        )
         if is_file and entry.keys != input_key(self.name, with_size(video).size_bytes):
             raise UnitError("it was replaced")
         return index
@@ -183,7 +187,7 @@ class VideoMasks:
             )
         pts_column = own_column(self._output, "pts_s")
         wanted = [*names, "frame_index", "error"]
-        if self._output.record.has_times:
+        if self._output.record.settings.writes_times:
             wanted.append(pts_column)
         for shard, next_shard in zip(self._shards, [*self._shards[1:], None], strict=True):
             url = self._output.shard_url(shard.entry.unit)

@@ -106,7 +106,7 @@ def open_session(config: ReviewConfig) -> ReviewSession:
             images,
             None if config.images else masks.root,
             frames=was_video,
-            archives=masks.record.has_keys,
+            archives=masks.record.settings.reads_archives,
             limits=learning.decode,
         )
         return chosen_inputs(learning, search.watch(sources))
