@@ -30,7 +30,11 @@ from tests.few_workers import WORDS
 from tests.pipeline import tour
 
 PROJECT = Path(__file__).parents[2]
-PAGES = (PROJECT / "README.md", *sorted((PROJECT / "infra" / "guides").glob("*.md")))
+PAGES = (
+    PROJECT / "README.md",
+    PROJECT / "pipeline/README.md",
+    *sorted((PROJECT / "infra" / "guides").glob("*.md")),
+)
 BLOCK = re.compile(r"^```([^\n`]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 NEED = re.compile(r"^<!-- needs (.+) -->\n(?=```\w)", re.MULTILINE)
 NEEDS = {

@@ -1,4 +1,7 @@
-"""Where a command's stages run, and what each worker gets: the section `placement` of every configuration."""
+"""Where a command's stages run, and what each worker gets: the section `placement` of every configuration.
+
+Each stage declares its own `resources`. It needs an entry here only if users are to override them.
+"""
 
 from dataclasses import dataclass
 
@@ -14,6 +17,12 @@ class TaskPlacement:
 
     def __post_init__(self) -> None:
         at_least(0, num_cpus=self.num_cpus)
+
+
+WAITS_FOR_STORAGE = TaskPlacement(num_cpus=0.25)
+"""The resources of a stage that mostly reads or writes."""
+SHARES_A_CPU = TaskPlacement(num_cpus=0.5)
+"""The resources of a stage that computes for a part of its time, as between reading and decoding."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,10 +72,10 @@ class ClusterPlacement:
 class PreparePlacement(ClusterPlacement):
     """Resources of the prepare stages."""
 
-    plan_clips: TaskPlacement = TaskPlacement(num_cpus=0.25)
-    decode_clip: TaskPlacement = TaskPlacement(num_cpus=0.5)
+    plan_clips: TaskPlacement = WAITS_FOR_STORAGE
+    decode_clip: TaskPlacement = SHARES_A_CPU
     estimate_flow: StagePlacement = StagePlacement()
-    write_flow_shard: TaskPlacement = TaskPlacement(num_cpus=0.25)
+    write_flow_shard: TaskPlacement = WAITS_FOR_STORAGE
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,12 +104,12 @@ class DistillPlacement(ClusterPlacement):
 class SegmentPlacement(ClusterPlacement):
     """Resources of the segment stages."""
 
-    plan_chunks: TaskPlacement = TaskPlacement(num_cpus=0.25)
-    load_chunk: TaskPlacement = TaskPlacement(num_cpus=0.5)
+    plan_chunks: TaskPlacement = WAITS_FOR_STORAGE
+    load_chunk: TaskPlacement = SHARES_A_CPU
     segment_images: StagePlacement = StagePlacement()
-    refine_masks: TaskPlacement = TaskPlacement(num_cpus=0.5)
+    refine_masks: TaskPlacement = SHARES_A_CPU
     """Beside GPUs, and with refine.method=crf: enlarges and encodes masks, and postprocesses unless the decoder has."""
-    write_mask_shard: TaskPlacement = TaskPlacement(num_cpus=0.25)
+    write_mask_shard: TaskPlacement = WAITS_FOR_STORAGE
     track_objects: TaskPlacement = TaskPlacement()
     write_overlay: TaskPlacement = TaskPlacement()
 

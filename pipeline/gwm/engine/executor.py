@@ -52,7 +52,7 @@ class Executor:
     """Passes units of work through a pipeline's stages, on a Ray that is already started or in this process."""
 
     placement: object = None
-    """The `placement` section of a config: each stage's resources under its name, and the limits of failures."""
+    """The `placement` section of a config: overrides of the stages' resources, and the limits of failures."""
     on_ray: bool = False
 
     def local_if(self, is_little_work: bool) -> "Executor":
@@ -77,7 +77,7 @@ class Executor:
     def run_single(self, stage: Stage[Any, Any], unit: object) -> Any:
         """Runs a stage with a network on one unit of work, and so on only one worker; returns its result."""
         one_worker = replace(cast("StagePlacement", self._resources_of(stage)), num_actors=1)
-        placement = replace(cast("Any", self.placement), **{stage.placed_as or stage.name(): one_worker})
+        placement = replace(cast("Any", self.placement), **{self._placement_key(stage): one_worker})
         (result,) = replace(self, placement=placement).run([stage], lambda: [unit])
         return result
 
@@ -108,16 +108,21 @@ class Executor:
         yield from unbundled(units)
 
     def _resources_of(self, stage: Stage[Any, Any]) -> TaskPlacement | StagePlacement:
-        """Returns a stage's placement, by default one CPU. Raises ValueError if a stage with a network has none."""
+        """Returns the resources that a stage declares, unless the config's `placement` overrides them."""
+        declared = StagePlacement() if stage.has_network else stage.resources
+        return getattr(self.placement, self._placement_key(stage), declared)
+
+    def _placement_key(self, stage: Stage[Any, Any]) -> str:
+        """Returns the entry of `placement` that applies to a stage. All networks of a command share one."""
         name = stage.placed_as or stage.name()
-        if stage.has_network and self.placement is None:
-            return StagePlacement()
-        resources = getattr(self.placement, name, TaskPlacement())
-        if stage.has_network and not isinstance(resources, StagePlacement):
-            raise ValueError(
-                f"the stage {name} has a network, so the placement needs a StagePlacement for it"
-            )
-        return resources
+        if not stage.has_network or self.placement is None or hasattr(self.placement, name):
+            return name
+        pools = (
+            key for key in dir(self.placement) if isinstance(getattr(self.placement, key), StagePlacement)
+        )
+        if (key := next(pools, None)) is None:
+            raise ValueError(f"the stage {name} has a network, so the placement needs a StagePlacement")
+        return key
 
 
 class _LocalWorker:

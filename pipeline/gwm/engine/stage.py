@@ -1,6 +1,7 @@
 """The base class of all stages, each of which is one operator of a job.
 
     class DecodeClip(Stage[Clip, Clip]):
+        resources = TaskPlacement(num_cpus=0.5)                 what each of its workers reserves
         def __init__(self, job: Job[PrepareConfig]) -> None:    takes its config; it is pickled to the workers
         def load(self, device: str, num_threads: int) -> None:  loads its model, if it has one
         def work(self, clip: Clip) -> Iterator[Clip]:           processes one unit of work
@@ -16,6 +17,7 @@ from typing import Any, ClassVar, Generic, TypeVar
 
 from gwm.common.console import printable, without_secrets
 from gwm.common.errors import NothingToDoError, UnitError
+from gwm.common.placement import TaskPlacement
 from gwm.formats.dataset import Dataset
 from gwm.resume.units import Bundle, Ended, Failure, Outcome, Timed, Unit, add_seconds, bare, unit_of
 
@@ -29,12 +31,15 @@ BUNDLE_S = 60.0
 class Stage(Generic[In, Out]):
     """One operator of a job, such as decoding, running the network, or writing."""
 
+    resources: ClassVar[TaskPlacement] = TaskPlacement()
+    """What each worker of a stage without a network reserves, unless the config's `placement` names the stage."""
     has_network: ClassVar[bool] = False
-    """Whether the stage holds a network. If so, it runs on a pool of workers that keep it loaded, on GPUs if any."""
+    """Whether the stage holds a network. If so, it runs on a pool of workers that keep it loaded, with the CPUs and
+    GPUs that the command has chosen for its networks."""
     is_shared: ClassVar[bool] = False
     """Whether several threads may process the stage's units at once, in a process that has all cores for itself."""
     placed_as: ClassVar[str] = ""
-    """The name of the stage whose placement this stage uses, if it has none of its own."""
+    """The name of another stage, whose entry in `placement` also overrides this stage's `resources`."""
     num_threads = 1
     """The threads that a stage without a model may use, once it is loaded."""
 

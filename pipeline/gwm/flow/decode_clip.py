@@ -7,6 +7,7 @@ import numpy as np
 import numpy.typing as npt
 
 from gwm.common.errors import NothingToDoError
+from gwm.common.placement import SHARES_A_CPU
 from gwm.config import PrepareConfig
 from gwm.engine.job import Job
 from gwm.engine.stage import Stage
@@ -34,6 +35,8 @@ class DecodeClip(Stage[Clip, Clip]):
 
     Cuts are detected here because that takes a CPU as long as the flow takes a GPU.
     """
+
+    resources = SHARES_A_CPU
 
     def __init__(self, job: Job[PrepareConfig]) -> None:
         self._limits, self._roi = job.config.decode, RegionsOfInterest.of(job.output)

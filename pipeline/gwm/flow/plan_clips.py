@@ -7,6 +7,7 @@ from typing import Any
 
 from gwm.common.console import counted
 from gwm.common.errors import UnitError
+from gwm.common.placement import WAITS_FOR_STORAGE
 from gwm.config import DecodeConfig, PrepareConfig
 from gwm.engine.job import Job
 from gwm.engine.planning import (
@@ -52,6 +53,8 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
     A video that cannot be indexed fails as one unit; so does the missing end of a truncated file, whose earlier frames
     are used.
     """
+
+    resources = WAITS_FOR_STORAGE
 
     def __init__(self, job: Job[PrepareConfig]) -> None:
         self._config, self._output, self._fingerprint = job.config, job.output, job.unit_fingerprint

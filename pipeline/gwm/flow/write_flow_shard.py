@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 import pyarrow as pa
 
+from gwm.common.placement import WAITS_FOR_STORAGE
 from gwm.config import EstimateFlowConfig, PrepareConfig
 from gwm.engine.job import Job
 from gwm.engine.stage import LastStage
@@ -22,6 +23,8 @@ from gwm_model.images import encode_image, resize_image
 
 class WriteFlowShard(LastStage[Clip]):
     """The stage that writes each clip's frames and flow as one Parquet shard."""
+
+    resources = WAITS_FOR_STORAGE
 
     def __init__(self, job: Job[PrepareConfig]) -> None:
         super().__init__(job.output)

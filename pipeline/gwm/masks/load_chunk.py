@@ -9,6 +9,7 @@ import numpy as np
 
 from gwm.common.console import Progress, printable, without_secrets
 from gwm.common.errors import UnitError
+from gwm.common.placement import SHARES_A_CPU
 from gwm.config import DecodeLimits, SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.planning import clip_spans
@@ -37,6 +38,8 @@ PIXELS_AT_ONCE = 2**24
 
 class LoadChunk(Stage[Chunk, LoadedChunk]):
     """The pipeline stage that reads and decodes a chunk: a group of still images, or consecutive video frames."""
+
+    resources = SHARES_A_CPU
 
     def __init__(self, job: Job[SegmentConfig]) -> None:
         self._config, self._loader = job.config, ChunkLoader(job)

@@ -7,6 +7,7 @@ from functools import partial
 from operator import itemgetter
 
 from gwm.common.errors import NothingToDoError
+from gwm.common.placement import WAITS_FOR_STORAGE
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.planning import (
@@ -56,6 +57,8 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
     unreadable video fails as one unit; so does the missing end of a truncated file, whose earlier frames are used. A
     video that the router defers is returned as `waiting`.
     """
+
+    resources = WAITS_FOR_STORAGE
 
     def __init__(self, job: Job[SegmentConfig], router: Router | None = None) -> None:
         self._config, self._output, self._fingerprint = job.config, job.output, job.unit_fingerprint

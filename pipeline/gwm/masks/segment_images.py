@@ -7,6 +7,7 @@ the mask refiner, the second stage only upsamples and encodes masks.
 from collections.abc import Iterator
 
 from gwm.common.errors import UnitError
+from gwm.common.placement import SHARES_A_CPU
 from gwm.common.torch_setup import keep_memory, set_up_torch
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
@@ -54,6 +55,8 @@ class SegmentImages(Stage[LoadedChunk, PredictedChunk | MaskedChunk]):
 
 class RefineMasks(Stage[PredictedChunk, MaskedChunk]):
     """The CPU stage that turns probability maps into masks. Raises GwmError if a requested CRF is not installed."""
+
+    resources = SHARES_A_CPU
 
     def __init__(self, job: Job[SegmentConfig]) -> None:
         self._job, self._roi = job, RegionsOfInterest.of(job.output)

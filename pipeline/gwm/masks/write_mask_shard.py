@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 
+from gwm.common.placement import WAITS_FOR_STORAGE
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.stage import LastStage
@@ -22,6 +23,8 @@ from gwm.resume.units import Outcome
 
 class WriteMaskShard(LastStage[MaskedChunk]):
     """The stage that writes the masks of each chunk of images to Parquet, after per-image files such as PNG masks."""
+
+    resources = WAITS_FOR_STORAGE
 
     def __init__(self, job: Job[SegmentConfig], writers: Sequence[FileWriter] = ()) -> None:
         super().__init__(job.output)

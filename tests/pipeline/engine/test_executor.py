@@ -36,6 +36,10 @@ from gwm.engine.workers import actor_pool, run_on_ray
 from gwm.engine.workload import Workload
 from gwm.formats.dataset import Dataset
 from gwm.inputs.kinds import Kind, Source
+from gwm.masks.load_chunk import LoadChunk
+from gwm.masks.plan_chunks import PlanChunks
+from gwm.masks.segment_images import RefineMasks
+from gwm.masks.write_mask_shard import WriteMaskShard
 from gwm.resume import to_do
 from gwm.resume.units import Input, Outcome
 
@@ -511,3 +515,25 @@ def test_the_statistics_of_all_blocks_are_not_sent_again_and_again(monkeypatch: 
     assert BatchIterator.UPDATE_METRICS_INTERVAL_S == 0.0, (
         "a program that uses Ray itself gets its setting back"
     )
+
+
+def test_a_stage_gets_the_resources_that_it_declares_unless_the_config_names_it() -> None:
+    class Heavy(Stage[int, int]):
+        resources = TaskPlacement(num_cpus=3)
+
+    class Network(Stage[int, int]):
+        has_network = True
+
+    placement = SegmentPlacement(
+        load_chunk=TaskPlacement(num_cpus=2), segment_images=StagePlacement(num_gpus=1)
+    )
+    resources_of = Executor(placement)._resources_of
+    assert resources_of(Heavy()).num_cpus == 3
+    assert resources_of(Network()) == placement.segment_images
+    Heavy.placed_as = "load_chunk"
+    assert resources_of(Heavy()).num_cpus == 2
+
+
+@pytest.mark.parametrize("stage", [PlanChunks, LoadChunk, RefineMasks, WriteMaskShard])
+def test_the_configs_defaults_are_what_the_stages_declare(stage: type[Stage[Any, Any]]) -> None:
+    assert getattr(SegmentPlacement(), stage.name()) == stage.resources

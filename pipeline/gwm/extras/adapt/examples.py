@@ -183,7 +183,6 @@ class FitToBoxes(Stage[Sequence[BoxExample], tuple[InstanceHead | None, Expectat
     """The stage that fits an instance head. It brings its networks along, so that no worker downloads weights."""
 
     has_network = True
-    placed_as = "see_photographs"
 
     def __init__(
         self, start: Segmenter, examples: Sequence[BoxExample], precision: InferencePrecision

@@ -59,7 +59,6 @@ class Assess(Stage[LabelledSample, Assessment]):
     """The stage that follows the training."""
 
     has_network = True
-    placed_as = "segment_images"
 
     def __init__(self, plan: DistillPlan, teacher: Model) -> None:
         self._config = plan.config

@@ -133,7 +133,6 @@ class WriteFusedPieces(WritePieces):
     """The same stage with examples: the co-teacher revises the teacher's objects, and a linear probe names them."""
 
     has_network = True
-    placed_as = "segment_images"
 
     def __init__(self, sample: LabelledSample, teacher: Model, co_teacher: Model, work_url: str) -> None:
         super().__init__(sample, co_teacher.compact_detector(), work_url)

@@ -193,7 +193,6 @@ class DistilStudent(Stage[LoadedGroup, TrainedGroup]):
     """Trains a group's student on its teacher's labels."""
 
     has_network = True
-    placed_as = "segment_images"
 
     def __init__(self, teacher: TeacherProtocol) -> None:
         self._teacher = teacher
