@@ -7,6 +7,7 @@ from typing import Literal, NamedTuple
 from gwm.common.console import printable
 from gwm.extras.recordings.events import Activity, timecode
 from gwm.formats.dataset import Dataset, quarantine_entry
+from gwm.formats.input_index import Manifest
 from gwm.formats.manifest import ShardEntry
 from gwm.formats.validation import LEAST_AGREEMENT, Checks
 from gwm.inputs.kinds import Source
@@ -106,7 +107,7 @@ def incomplete_videos(
 
 def _new_or_changed_videos(entries: Sequence[ShardEntry], sources: Iterable[Source]) -> dict[str, Status]:
     """Returns the status of each video among the inputs that the manifest lacks, or whose file has changed."""
-    manifest = Ledger(entries)
+    manifest = Manifest(entries)
     known_names = {name_today(entry.source) for entry in entries}
     videos = [source for source in sources if source.kind != "image"]
     manifest.verify(videos)
