@@ -30,8 +30,10 @@ REACH = 1.5
 """How far from its expected place a hidden object may reappear, in its own diameters; the distance grows with time."""
 GAP = 0.5
 """Largest distance between the parts of an object, in its own diameters."""
-LIMB, LIMB_GAP = 0.2, 0.2
-"""A new piece of at most this fraction of an object, and so near to it, is a part of it whatever it looks like."""
+LIMB = 0.2
+"""A new piece with at most this fraction of a nearby object's area is a part of it, whatever it looks like."""
+LIMB_GAP = 0.2
+"""The widest gap between such a piece and its object, in square roots of the object's area."""
 FLOW_MARGIN_PX = 32
 MAX_HIDDEN_FRAMES = 48
 """An object that is hidden for longer is forgotten, and gets a new number if it reappears."""

@@ -1,4 +1,4 @@
-"""Fixed cameras, by whole default commands: their masks, and their speed beside DVR-Scan.
+"""Measures the masks of whole default commands on static cameras, and compares their speed with DVR-Scan's.
 
     python infra/benchmarks/cameras.py WORK [quality] [model] [empty] [changes] [speed] [clips] [hour] [moving]
 
@@ -36,12 +36,12 @@ EMPTY = {
     "footage/long/room-people": 45,
     "footage/long/canoe": 600,
 }
-"""So many frames at the start show nobody."""
+"""This many frames at the start show nobody."""
 MODEL_FRAMES = 12
 
 
 def segment(videos: Path, output: Path, *options: str) -> dict[str, float]:
-    """A command's `wall_s`, the longest `standstill_s` of its counts, and the `peak_mib` of all its processes."""
+    """Runs a command; returns its `wall_s`, its progress's longest `standstill_s`, and its processes' `peak_mib`."""
     shutil.rmtree(output, ignore_errors=True)
     times, counts, sizes = [time.perf_counter()], dict[str, int](), [0]
 
@@ -79,7 +79,7 @@ def rows_of(video: Path, work: Path) -> dict[int, MaskRow]:
 
 
 def truths_of(name: str) -> dict[int, np.ndarray]:
-    """The true masks that show something."""
+    """Returns the true masks that are not empty."""
     paths = sorted((LONG / name).glob("*.png"))
     masks = {int(path.stem): np.asarray(cv2.imread(str(path), 0)) > 249 for path in paths}
     return {number: mask for number, mask in masks.items() if mask.mean() > 0.002}
@@ -96,7 +96,7 @@ def quality(work: Path) -> None:
 
 
 def model(work: Path) -> None:
-    """OUTPUT/model alone, on some frames of each video; after `quality`."""
+    """Scores the fallback model in OUTPUT/model on some frames of each video. `quality` must have run before."""
     for name in (*OTHERS, *TUNING):
         truths, folder = truths_of(name), work / f"{name}-frames"
         numbers = [[*truths][(2 * n + 1) * len(truths) // (2 * MODEL_FRAMES)] for n in range(MODEL_FRAMES)]
@@ -127,7 +127,7 @@ def empty(work: Path) -> None:
 
 
 def changes(work: Path) -> None:
-    """One video four times: as it is, with a lamp on one side, from a camera that was knocked, and at dusk."""
+    """Scores one video in four versions: as it is, with a lamp on one side, with a knocked camera, and at dusk."""
     frames, truths = [*frames_of(LONG / "sbi-caviar1.mp4")], truths_of("sbi-caviar1")
     lamp = np.linspace(0.55, 1.15, frames[0].shape[1])[:, None]
     parts: dict[str, Callable[[int, np.ndarray], Any]] = {
@@ -147,7 +147,7 @@ def changes(work: Path) -> None:
 
 
 def full_hd(work: Path, minutes: int = 2) -> Path:
-    """The room, enlarged, with grain, and played to and fro; longer ones repeat its two minutes."""
+    """Writes the room's video enlarged, with grain, and played to and fro. Longer ones repeat its two minutes."""
     if (path := work / f"full-hd-{minutes}.mp4").exists():
         return path
     if minutes > 2:
@@ -170,7 +170,7 @@ def beside_earlier(videos: Path, work: Path, at_most: float) -> None:
 
 
 def moving(work: Path) -> None:
-    """The full method, on the first five training videos of DAVIS."""
+    """Measures the full method on the first five training videos of DAVIS."""
     (folder := work / "videos/five-of-davis").mkdir(parents=True, exist_ok=True)
     for video in sorted((DATA / "DAVIS2016-train/videos").iterdir())[:5]:
         shutil.copy(video, folder)
@@ -186,7 +186,7 @@ def speed(work: Path) -> None:
 
 
 def clips(work: Path) -> None:
-    """400 seconds at 10 frames a second, as one file and as 40."""
+    """Measures 400 seconds at 10 frames a second, as one file and as 40."""
     (folder := work / "clips").mkdir(exist_ok=True)
     encoding = "-t", 400, "-r", 10, "-g", 50, "-sc_threshold", 0, "-preset", "veryfast", "-an"
     ffmpeg("-stream_loop", 4, "-i", LONG / "room-people.mp4", *encoding, work / "whole.mp4")

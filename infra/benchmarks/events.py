@@ -1,4 +1,4 @@
-"""Events against their truth, beside DVR-Scan; and the report and videos.csv of very many videos.
+"""Scores the events of gwm and of DVR-Scan, and times the report and videos.csv for very many videos.
 
     python infra/benchmarks/events.py WORK [accuracy] [many]
 
@@ -36,11 +36,14 @@ from gwm.report.masks import write_segment_report
 
 Span = tuple[float, float]
 LIMITS = EventsConfig()
-CLIP_FRAMES, EVENT_EVERY = 16, 20
+CLIP_FRAMES = 16
+"""The length of each synthetic clip."""
+EVENT_EVERY = 20
+"""One in this many clips has an event."""
 
 
 def truths() -> Iterator[tuple[Path, Span, list[Span]]]:
-    """Each video, the time that is labelled, and its events: by a table, or by true masks and the default limits."""
+    """Lists each video with its labelled time and its true events, from a table or from true masks."""
     for table in sorted((DATA / "events").glob("*.csv")):
         rows = csv.DictReader(table.read_text().splitlines())
         yield table.with_suffix(".mp4"), (0, np.inf), [(float(r["start_s"]), float(r["end_s"])) for r in rows]
@@ -60,7 +63,7 @@ def truths() -> Iterator[tuple[Path, Span, list[Span]]]:
 
 
 def dvr_scan(video: Path) -> list[Span]:
-    """With gwm's limits, and without the padding that it adds to its events."""
+    """Runs DVR-Scan with gwm's limits, and without the padding that it adds to its events."""
     limits = "-l", f"{LIMITS.min_length_s}s", "-tp", f"{LIMITS.max_pause_s}s", "-tb", "0"
     printed = subprocess.check_output(
         [str(shutil.which("dvr-scan")), "-so", "-q", *limits, "-i", video], text=True
@@ -74,7 +77,7 @@ def dvr_scan(video: Path) -> list[Span]:
 
 
 def scored(found: Sequence[Span], truth: Sequence[Span], labelled: Span) -> tuple[int, int, float]:
-    """Missed and invented events, and the largest error of a start or an end. Each true event matches one at most."""
+    """Counts missed and false events, and finds the largest error in time. A true event matches at most one."""
     cut = ((max(start_s, labelled[0]), min(end_s, labelled[1])) for start_s, end_s in found)
     left, errors = [each for each in cut if each[0] < each[1]], []
     for start_s, end_s in truth:
@@ -98,7 +101,7 @@ def accuracy(work: Path) -> None:
 
 
 def month(folder: Path, count: int) -> Job[SegmentConfig]:
-    """An output of so many clips of one camera, of which every twentieth has an event."""
+    """Writes an output with this many clips of one camera, of which every twentieth has an event."""
     shutil.rmtree(folder, ignore_errors=True)
     (folder / "videos").mkdir(parents=True)
     scene = render_scene(5, num_frames=CLIP_FRAMES, height_px=96, width_px=160)

@@ -1,4 +1,4 @@
-"""J of gwm's default commands on videos of many fields, video by video, and whether gwm warns of each.
+"""Measures J of gwm's default commands on each video of many fields, and whether gwm warns about it.
 
     python infra/benchmarks/footage.py WORK [test] [tune] [fixed] [training] [validation] [unseen] [overlays]
 
@@ -29,10 +29,10 @@ from gwm_model.images import anchor_positions
 from gwm_model.networks.backbone import Backbone
 
 Scores = dict[str, dict[str, float]]
-"""Of each video its `j` in per cent, and whether it was `warned` of."""
+"""For each video, its `j` in per cent, and whether gwm has `warned` about it."""
 
 SCORED_FRAMES = 6
-"""Of each video of DAVIS, spread evenly."""
+"""The number of evenly spaced frames that are scored in each video of DAVIS."""
 WITH_OVERLAYS = ("bmx-bumps", "hike", "horsejump-low", "paragliding")
 
 
@@ -42,7 +42,7 @@ def j_of(masks: Sequence[np.ndarray], truths: Sequence[Path]) -> float:
 
 
 def alone(video: Path, truths: dict[int, Path], runs: Path, options: Sequence[str]) -> dict[str, float]:
-    """A video that is learned by itself, as `gwm segment` does without a model; `truths` by frame."""
+    """Trains on one video alone, as `gwm segment` does without a model, and scores it against `truths` by frame."""
     model = runs / f"{video.stem}-model"
     gwm("adapt", video, model, "report.num_samples=0", *options)
     masks = segment(video, runs / video.stem, f"model={model}")
@@ -67,7 +67,7 @@ def fixed(runs: Path, options: Sequence[str]) -> Scores:
 
 
 def frames_of(video: Path) -> np.ndarray:
-    """RGB [T, H, W, 3] of a file, or of a folder of DAVIS."""
+    """Reads a video file, or a folder of DAVIS, as RGB [T, H, W, 3]."""
     if video.is_dir():
         return read_frames(sorted(video.iterdir()), 480, 854)
     capture, frames = cv2.VideoCapture(str(video)), []
@@ -77,7 +77,7 @@ def frames_of(video: Path) -> np.ndarray:
 
 
 def together(name: str, videos: Path, truth: Path, runs: Path, options: Sequence[str]) -> Scores:
-    """One training on 16 frames of each video, with the flow of RAFT's Sintel weights."""
+    """Runs one training on 16 frames of each video, with the flow of RAFT's Sintel weights."""
     work, model = runs.parents[2], runs / f"{name}-model"
     flow, scored = work / "cache" / name, work / "scored" / name
     if not (flow / "summary.json").exists():
@@ -100,7 +100,7 @@ def together(name: str, videos: Path, truth: Path, runs: Path, options: Sequence
 
 
 def unseen(runs: Path, _: Sequence[str]) -> Scores:
-    """After training and validation: the model of the training videos, on the validation videos and on ECSSD."""
+    """Scores the training videos' model on the validation videos and on ECSSD. Both earlier parts must have run."""
     model, scores = f"model={runs}/training-model", Scores()
     for video in sorted((runs.parents[2] / "scored/validation-16").iterdir()):
         truths = sorted((DATA / "DAVIS2016" / TRUTH / video.name).iterdir())
@@ -115,7 +115,7 @@ def unseen(runs: Path, _: Sequence[str]) -> Scores:
 
 
 def burnt_in(frames: np.ndarray) -> np.ndarray:
-    """The frames with a logo, and with a clock that runs."""
+    """Returns the frames with a logo and a running clock drawn on them."""
     for number, frame in enumerate(frames := frames.copy()):
         cv2.circle(frame, (785, 60), 38, (200, 30, 30), -1, cv2.LINE_AA)
         cv2.putText(frame, "TV", (760, 72), cv2.FONT_HERSHEY_DUPLEX, 1.2, (255, 255, 255), 2, cv2.LINE_AA)
@@ -128,7 +128,7 @@ def burnt_in(frames: np.ndarray) -> np.ndarray:
 
 
 def overlays(runs: Path, options: Sequence[str]) -> Scores:
-    """Four videos of DAVIS in one training as they are, and in another with overlays."""
+    """Trains on four videos of DAVIS once as they are, and once with overlays."""
     data, scores = DATA / "DAVIS2016-train", Scores()
     for name, ending in (("clean", ""), ("burnt", "-burnt")):
         folder = runs.parents[2] / name
@@ -157,7 +157,7 @@ PARTS: dict[str, Callable[[Path, Sequence[str]], Scores]] = {
 
 
 def print_table(work: Path, part: str) -> None:
-    """J of each video under each name, with an exclamation mark where a seed's model warned of it."""
+    """Tabulates each video's J under each name, with an exclamation mark where any seed's model has warned."""
     files = {name.name: sorted(name.glob(f"*/{part}.json")) for name in sorted((work / "runs").iterdir())}
     columns = {name: [json.loads(file.read_text()) for file in own] for name, own in files.items() if own}
     print(f"\n| {part} | {' | '.join(columns)} |\n{'|---' * (1 + len(columns))}|")

@@ -1,4 +1,4 @@
-"""The instance head on videos: the HOTA of its tracks, and whether frames get the objects of stills.
+"""Measures the HOTA of the instance head's tracks, and whether frames get the same objects as still images.
 
 python infra/benchmarks/head_on_videos.py hota WORK MODEL_OF_PEOPLE [OPTION ...]
 python infra/benchmarks/head_on_videos.py stills WORK MODEL_OF_PIGS [OPTION ...]
@@ -39,7 +39,7 @@ def boxes_in(output: Path) -> list[np.ndarray]:
 
 
 def stills(work: Path, *options: str) -> None:
-    """The stills are PNGs that FFmpeg's default conversion has made, whose colours differ a little from gwm's."""
+    """Compares the objects of frames with those of FFmpeg's PNGs of them, whose colours differ a little from gwm's."""
     videos = DATA / "fields/pigs/videos"
     (work / "pngs").mkdir(parents=True, exist_ok=True)
     for video in videos.iterdir():

@@ -1,4 +1,4 @@
-"""Tracks of whole commands, scored by TrackEval, beside a median background with ByteTrack.
+"""Scores the tracks of whole commands by TrackEval, and compares them with a median background and ByteTrack.
 
     python infra/benchmarks/tracks.py WORK [scores] [flies] [mouse] [full_hd] [length]
 
@@ -36,7 +36,7 @@ def rows_of(output: Path) -> list[dict[str, Any]]:
 
 
 def classic(video: Path) -> Iterator[str]:
-    """MOTChallenge's lines by a median background, Otsu's threshold, components and ByteTrack."""
+    """Returns MOTChallenge's lines from a median background, Otsu's threshold, components and ByteTrack."""
     frames = [*frames_of(video)]
     background = np.median(some := frames[:: max(1, len(frames) // 25)], 0).astype(np.uint8)
 
@@ -63,7 +63,7 @@ def classic(video: Path) -> Iterator[str]:
 
 
 def scored(video: Path, folder: Path) -> dict[str, float]:
-    """TrackEval's reading and scores of FOLDER/NAME.txt."""
+    """Reads and scores FOLDER/NAME.txt with TrackEval."""
     trackeval, quiet = import_module("trackeval"), {"PRINT_CONFIG": False}
     dataset = trackeval.datasets.MotChallenge2DBox(
         {
@@ -105,7 +105,7 @@ def scores(work: Path) -> None:
 
 
 def flies(work: Path) -> None:
-    """The two tracks that hold most thoraxes count as the flies' own."""
+    """Scores the flies by their true thorax positions. The two tracks that contain most of these count as theirs."""
     rows, holders = rows_of(tracked(LONG / "flies.mp4", work)), defaultdict[int, dict[str, int]](dict)
     with (LONG / "flies.csv").open() as file:
         for fly in csv.DictReader(file):

@@ -43,7 +43,9 @@ class Zones:
             if not urls:
                 region = files.parse_polygons(spec, "zones")
                 numbered = enumerate(region["polygons"], 1)
-                regions = [(str(number), {**region, "polygons": [polygon]}) for number, polygon in numbered]
+                regions: NamedRegions = [
+                    (str(number), {**region, "polygons": [polygon]}) for number, polygon in numbered
+                ]
                 return Zones({EVERY_INPUT: regions})
             if EVERY_INPUT in urls:
                 files.say_other_camera("zones", urls[EVERY_INPUT], names)

@@ -93,7 +93,7 @@ def _split_evenly(segments: Sequence[Segment]) -> Iterator[list[Segment]]:
     midpoints = sizes.cumsum() - sizes / 2
     parts = (midpoints * math.ceil(sizes.sum()) / sizes.sum()).astype(int)
     for part in np.unique(parts):
-        yield [segments[index] for index in np.flatnonzero(parts == part)]
+        yield [segments[index] for index in np.flatnonzero(parts == part).tolist()]
 
 
 class _ViewIndex:
