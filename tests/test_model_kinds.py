@@ -9,11 +9,6 @@ from gwm_model.models.registry import KINDS
 from tests.test_architecture import GWM, PROJECT, SOURCES, run_with_blocked
 
 OPENERS = {PROJECT / "gwm_model/models/registry.py", GWM / "formats/model.py"}
-EXEMPT = {
-    GWM / "extras/recordings/check.py",
-    GWM / "extras/recordings/students/job.py",
-    GWM / "formats/checkpoints.py",
-}
 CLASS_OF_A_KIND = r"\b(Segmenter|ObjectFinder|VideoPredictor|Compact[A-Z]\w*)\b"
 WAYS_TO_ASK = (
     r"is_(compact|segmenter)",
@@ -30,7 +25,7 @@ CALLERS = ("cli", "masks", "report", "tracking", "extras/export", "extras/serve"
 
 
 def test_no_other_module_asks_for_the_kind_of_a_model() -> None:
-    others = {*SOURCES} - OPENERS - EXEMPT
+    others = {*SOURCES} - OPENERS
     assert {path: found[0] for path in others if (found := KIND_TEST.search(path.read_text()))} == {}
 
 
@@ -40,7 +35,7 @@ def test_no_other_module_asks_for_the_kind_of_a_model() -> None:
         "model.is_compact",
         "isinstance(finder, ObjectFinder)",
         "isinstance(load(url), Segmenter | None)",
-        "type(finder) is CompactFinder",
+        "type(finder) is CompactPredictor",
         'hasattr(finder, "segmenter")',
         "COMPACT_KEY in description",
         "model.capabilities.name == 'a segmenter'",

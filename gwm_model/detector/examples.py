@@ -13,7 +13,7 @@ from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import product
-from typing import NamedTuple, cast
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 import numpy as np
 
@@ -21,7 +21,7 @@ from gwm_model.config import MIN_CONFIDENCE
 from gwm_model.detector.augmentation import VIEWS, CutoutsByVideo, scaled_composite
 from gwm_model.detector.calibration import calibrated_threshold, count_error_at, expected_count_error
 from gwm_model.detector.decoding.merging import HeadViews
-from gwm_model.detector.interface import DecodingRequest, Detector
+from gwm_model.detector.interface import DecodingRequest
 from gwm_model.detector.labels.boxes import BoxExample, label_boxes
 from gwm_model.detector.labels.cutouts import PastedObject, cut_out
 from gwm_model.detector.labels.image import LabelledImage
@@ -43,6 +43,9 @@ from gwm_model.networks.segmenter import Segmenter
 from gwm_model.postprocessing.boxes import Boxes, area, intersections, size
 from gwm_model.postprocessing.sam import QUICK_SIDE_PX, Sam, load_sam
 from gwm_model.stills import input_size
+
+if TYPE_CHECKING:
+    from gwm_model.inference.predictor import Predictor
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -80,7 +83,7 @@ USUAL_NUM_EXAMPLES = 3
 PREPARATION_SHARE = 0.5
 """The share of the progress that making the samples counts for."""
 
-DetectorFactory = Callable[[Segmenter], Detector]
+DetectorFactory = Callable[[Segmenter], "Predictor"]
 """Returns the detector that `gwm segment` would use for a model, with the model's default tiles."""
 
 

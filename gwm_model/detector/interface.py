@@ -14,9 +14,8 @@ from torch import Tensor
 
 from gwm_model.config import MIN_CONFIDENCE
 from gwm_model.detector.objects import Category, Instance
-from gwm_model.images import Downscaled, Image
+from gwm_model.images import Image
 from gwm_model.postprocessing.sam import Sam
-from gwm_model.stills import Downscaler
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,18 +84,3 @@ class DetectorOutput:
 
 
 ModelOutput = NetworkOutput | DetectorOutput
-
-
-class Detector(Protocol):
-    """The part of `Predictor` with which `examples.py` scores an instance head."""
-
-    @property
-    def downscaler(self) -> Downscaler:
-        """Shrinks an image to the size that `predict` needs. It runs where images are decoded, without torch."""
-        ...
-
-    def predict(
-        self, images: Sequence[Downscaled], *, within: Sequence[Bool[np.ndarray, "H W"] | None] = ()
-    ) -> list[NetworkOutput]:
-        """Runs the network on downscaled images of any shapes; `within` has each one's region of interest."""
-        ...

@@ -13,7 +13,7 @@ from gwm_model.detector.compact.boxes import as_maps, detect, in_image, levels_o
 from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.compact.scale import LEVEL_FACTOR, MULTIPLE_PX
 from gwm_model.extras.export import OPSET
-from gwm_model.inference.compact_finder import CompactFinder
+from gwm_model.inference.compact_predictor import CompactPredictor
 
 OUTPUTS = ("boxes", "confidences", "class_ids")
 """Only a detector with classes has the last one."""
@@ -73,6 +73,6 @@ def export_compact_onnx(detector: CompactDetector) -> bytes:
     return bytes(model.SerializeToString())
 
 
-def onnx_file(finder: CompactFinder) -> bytes:
+def onnx_file(finder: CompactPredictor) -> bytes:
     """Returns the .onnx file of a finder's detector."""
     return export_compact_onnx(finder.detector)

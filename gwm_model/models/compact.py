@@ -24,7 +24,7 @@ def capabilities(description: Mapping[str, Any]) -> Capabilities:
 def load(folder: Path) -> "Predictor":
     """Loads a compact detector onto the CPU."""
     from gwm_model.detector.compact.model import load_compact_detector
-    from gwm_model.inference.compact_finder import CompactFinder
+    from gwm_model.inference.compact_predictor import CompactPredictor
 
     detector = load_compact_detector(folder)
-    return CompactFinder(detector=detector, network=detector.network)
+    return CompactPredictor(detector=detector, network=detector.network)

@@ -23,7 +23,7 @@ from objects import FIELDS, TRAINED_ON, Runs, folder_of, show
 from quality import gwm
 
 from gwm.formats.model import Model
-from gwm_model.inference.compact_finder import CompactFinder
+from gwm_model.inference.compact_predictor import CompactPredictor
 from gwm_model.networks.precision import autocast
 
 SETS = {
@@ -96,7 +96,7 @@ def speed(name: str, models: dict[str, Path]) -> None:
             "images"
         ]
         print(f"{name}, {role}, {summary['images']} frames: {summary['seconds']}")
-    finder = CompactFinder.of(Model.open(str(models["detector"])).compact_detector())
+    finder = CompactPredictor.of(Model.open(str(models["detector"])).compact_detector())
     pixels = torch.tensor(finder.downscaler(cv2.VideoCapture(str(video)).read()[1]))[None].permute(0, 3, 1, 2)
     with torch.inference_mode(), autocast(finder.device, "auto"):
         finder.network(pixels)

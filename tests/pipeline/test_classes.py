@@ -38,7 +38,7 @@ from gwm_model.detector.compact.network import CompactNetwork
 from gwm_model.detector.compact.scale import Pyramid
 from gwm_model.detector.interface import DecodingRequest
 from gwm_model.detector.objects import Category, Instance
-from gwm_model.inference.compact_finder import CompactFinder
+from gwm_model.inference.compact_predictor import CompactPredictor
 from tests.pipeline import tour
 from tests.pipeline.classes import CLASSES, masks_with_classes, row_with_classes
 from tests.pipeline.extras.serve.test_objects_of_models import served
@@ -89,16 +89,16 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     (folder / "photos").mkdir()
     Image.fromarray(frames[0]).save(folder / "photos/both.png")
     Image.new("RGB", SIZE).save(folder / "photos/empty.png")
-    raw_objects = CompactFinder.raw_objects
+    raw_objects = CompactPredictor.raw_objects
 
-    def with_pixels(finder: CompactFinder, images: list[np.ndarray]) -> list[CompactOutput]:
+    def with_pixels(finder: CompactPredictor, images: list[np.ndarray]) -> list[CompactOutput]:
         pairs = zip(raw_objects(finder, images), images, strict=True)
         return [replace(output, embedding=image) for output, image in pairs]
 
     num_threads = torch.get_num_threads()
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("MLFLOW_TRACKING_URI", "none")
-        patch.setattr(CompactFinder, "raw_objects", with_pixels)
+        patch.setattr(CompactPredictor, "raw_objects", with_pixels)
         patch.setattr(CompactOutput, "decode", coloured_objects)
         patch.setitem(sys.modules, "ray", None)
         segment(folder, "photos", "of-photos")

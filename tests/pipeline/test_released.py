@@ -354,7 +354,10 @@ def test_a_trained_model_gives_the_masks_that_it_gave(run: Run, dinov2_weights: 
 def test_a_recording_keeps_its_student_and_its_tracks(
     run: Run, dinov2_weights: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gwm_model.extras.cameras.teaching.teach", lambda *_: pytest.fail("trained again"))
+    monkeypatch.setattr(
+        "gwm_model.extras.cameras.pseudo_label_training.train_student",
+        lambda *_: pytest.fail("trained again"),
+    )
     with_backbone(FIFTH_FOLDER / "recording/model", f"{FIFTH}/recording/model")
     before = rows_of(output := f"{FIFTH}/recording")
     assert any(row.object_ids for row in before.values())

@@ -1,7 +1,7 @@
 """The per-camera network, or *student*: a small U-Net that segments the frames of one static camera.
 
 It sees a frame and its difference from the background of the same view (`views.py`). It therefore needs few training
-frames, and also finds kinds of objects that they do not show. It is trained on motion pseudo-labels (`teaching.py`), or
+frames, and also finds kinds of objects that they do not show. It is trained on motion pseudo-labels (`pseudo_label_training.py`), or
 distilled from a given model (`distillation.py`).
 """
 
@@ -18,7 +18,6 @@ from torch.nn import functional as F
 
 from gwm_model.cores import in_lists, on_all_cores
 from gwm_model.extras.cameras.views import Frame, gain_and_difference, nearest_views, thumbnail
-from gwm_model.inference.postprocess import NetworkOutput
 from gwm_model.networks.small_unet import SmallUNet
 from gwm_model.postprocessing.components import around
 from gwm_model.scene.background import alignment, warped
@@ -131,18 +130,14 @@ class Student(nn.Module):
         excess = peak - math.log(CONFIDENT_PROBABILITY / (1 - CONFIDENT_PROBABILITY))
         self.network.get_parameter("output.bias").sub_(excess.clamp(0, MAX_CALIBRATION_SHIFT))
 
-    def predict(self, frames: Sequence[Frame]) -> list[NetworkOutput]:
-        """Predicts the foreground of consecutive frames of any size, in the form of `ObjectFinder.predict`."""
+    def predict(self, frames: Sequence[Frame]) -> list[Probability]:
+        """Returns the foreground probability of consecutive frames of any size, at the student's size."""
         resized = map(self._resize_frame, frames)
         if self.backgrounds.device.type == "cpu":
             batches = on_all_cores(self._incremental_probability, in_lists(resized, CPU_RUN_FRAMES))
         else:
             batches = map(self.probability, in_lists(resized, GPU_BATCH_FRAMES))
-        return [
-            NetworkOutput(torch.empty(0), torch.empty(0), torch.from_numpy(probability))
-            for batch in batches
-            for probability in batch
-        ]
+        return [probability for batch in batches for probability in batch]
 
     def probability(self, frames: Sequence[Frame]) -> list[Probability]:
         """Returns the foreground probability of frames at the student's size, without unconfident components."""

@@ -54,7 +54,7 @@ MAX_PROBE_OUTPUT = 0.85
 """The probe's output is then clipped to this."""
 PROBE_WEIGHT = 4.5
 """The weight with which the probe's output is added to the labeller's logits."""
-SURE_PEAK = 4.0
+CONFIDENT_PEAK = 4.0
 """The probe is trained on components whose logits exceed this somewhere. Leaves, ripples and reflections rarely reach
 3, and most objects reach 4 to 8."""
 MIN_CORRECTED_PEAK = 2.5
@@ -160,7 +160,8 @@ class PseudoLabeller:
         all_logits = self.motion_logits(frames)
         patch_grid = self.features[frames[0]].maps[0].shape[2:]
         coverage = [
-            resize_map(_soft_mask(sure_pieces(logits, SURE_PEAK)), patch_grid) for logits in all_logits
+            resize_map(_soft_mask(confident_components(logits, CONFIDENT_PEAK)), patch_grid)
+            for logits in all_logits
         ]
         targets = torch.from_numpy(np.stack(coverage)).flatten().to(self.device)
         patches = torch.cat([self._patch_features(frame).flatten(0, 1) for frame in frames])
@@ -184,7 +185,7 @@ class PseudoLabeller:
             # The labeller's logits include the built-in model's prior, half of which the probe replaces.
             prior = PRIOR_WEIGHT * self._logits_and_priors[frame][1].clip(*PRIOR_RANGE)
             logits = motion_logits + PROBE_WEIGHT * (objectness - 0.5) - prior / 2
-            logits = sure_pieces(logits, MIN_CORRECTED_PEAK)
+            logits = confident_components(logits, MIN_CORRECTED_PEAK)
             local_peaks = cv2.dilate(logits, np.ones((3, 3), np.uint8)).clip(0)
             logits = cv2.resize(logits - EDGE_PEAK_SHARE * local_peaks, self.student_px[::-1])
             masks.append(_soft_mask(logits + COLOUR_WEIGHT * _colour_evidence(self.image(frame), logits)))
@@ -270,7 +271,7 @@ def _colour_evidence(image: Image, logits: Map) -> Map:
     return np.asarray(cv2.blur(log_ratios[colour_bins], (3, 3)) * (logits > -2))
 
 
-def sure_pieces(logits: Map, min_peak: float) -> Map:
+def confident_components(logits: Map, min_peak: float) -> Map:
     """Keeps the connected components whose logits exceed `min_peak` somewhere, and sets the others to `-min_peak`."""
     _, labels = cv2.connectedComponents((logits > -1).view(np.uint8))
     kept_labels = [0, *labels[logits > min_peak]]  # 0 is the background

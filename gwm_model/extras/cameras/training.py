@@ -1,6 +1,6 @@
 """What the two trainings of a per-camera network (the *student*) share.
 
-Its *teacher* is the motion pseudo-labeller (`teaching.py`) or a given model (`distillation.py`). Frames are named by
+Its *teacher* is the motion pseudo-labeller (`pseudo_label_training.py`) or a given model (`distillation.py`). Frames are named by
 their index in a sample of the camera's video, and that video is divided into consecutive *sections*.
 
 1. Frames are grouped into views, each with its background. A moving camera has none.

@@ -12,7 +12,7 @@ from gwm.engine.job_run import JobRun
 from gwm.engine.run import Run, open_run
 from gwm.extras.recordings.report.section import recording_sections
 from gwm.extras.recordings.steps import VideoSteps
-from gwm.extras.recordings.students.job import Students
+from gwm.extras.recordings.students.job import StudentTraining
 from gwm.extras.render.cutout_writer import CutoutWriter, say_missing_cutouts
 from gwm.formats import ownership
 from gwm.formats.manifest import ShardEntry
@@ -86,7 +86,7 @@ def train_and_segment(run: Run, plan: SegmentPlan) -> dict[str, Any]:
 
 
 def obtain_model(
-    run: Run, plan: SegmentPlan, students: Students
+    run: Run, plan: SegmentPlan, students: StudentTraining
 ) -> tuple[Job[SegmentConfig], dict[str, str]]:
     """Trains a model if needed; returns the segmentation job that uses it, and any error from registering the model."""
     config = plan.config

@@ -16,7 +16,7 @@ from gwm.engine.workload import Workload
 from gwm.extras.adapt.example_files import OF_OBJECTS, read_examples
 from gwm.extras.adapt.own_model import check_examples, check_learned, decided_by_learning, learning_plan
 from gwm.extras.recordings.students.job import trains_per_camera
-from gwm.extras.recordings.tracks.job import with_tracking
+from gwm.extras.recordings.tracks.job import workload_with_tracking
 from gwm.formats.dataset import Dataset
 from gwm.formats.model import Model, check_finder, check_refinement
 from gwm.formats.record import read_record
@@ -64,7 +64,7 @@ class SegmentPlan:
     def workload(self) -> Workload:
         """The remaining work: the masks and tracks that the output still lacks."""
         masks = Workload.left_of(self.job, self.inputs)
-        return with_tracking(masks, self.config, partial(videos_of, self.inputs))
+        return workload_with_tracking(masks, self.config, partial(videos_of, self.inputs))
 
 
 def plan_segment(config: SegmentConfig, inputs: JobInputs | None = None) -> SegmentPlan:

@@ -25,6 +25,7 @@ from gwm.formats.dataset import Dataset
 from gwm.formats.model import Model, fresh_segmenter
 from gwm.io import storage
 from gwm_model.config import CONFIG_FILE, SegmenterConfig
+from gwm_model.networks.backbone import Backbone
 from gwm_model.networks.segmenter import Segmenter
 
 CHECKPOINTS = "training"
@@ -163,8 +164,8 @@ def from_bytes(content: bytes, segmenter: Module, optimizer: torch.optim.Optimiz
 
 def trained_weights(segmenter: Module) -> dict[str, Tensor]:
     """The weights that training changes."""
-    backbone = segmenter.backbone if isinstance(segmenter, Segmenter) else None
-    frozen = backbone is not None and backbone.config.frozen
+    backbone = getattr(segmenter, "backbone", None)
+    frozen = isinstance(backbone, Backbone) and backbone.config.frozen
     weights = segmenter.state_dict().items()
     return {name: tensor for name, tensor in weights if not (frozen and name.startswith("backbone."))}
 

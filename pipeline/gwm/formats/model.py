@@ -1,6 +1,6 @@
 """Model folders: opening and saving trained models of every kind, and the metadata that is stored beside them.
 
-Callers ask a `Model` what it can do, and run it through the `Predictor` from `open_finder`. None asks for its kind.
+Callers ask a `Model` what it can do, and run it through the `Predictor` from `open_predictor`. None asks for its kind.
 """
 
 import hashlib
@@ -43,15 +43,14 @@ if TYPE_CHECKING:
 
     from gwm_model import ObjectFinder, Segmenter
     from gwm_model.detector.compact.model import CompactDetector
-    from gwm_model.inference.compact_finder import CompactFinder
+    from gwm_model.inference.compact_predictor import CompactPredictor
     from gwm_model.inference.predictor import Predictor
     from gwm_model.networks.backbone import Backbone
 
     Network = Segmenter | CompactDetector
-    AnyFinder = Predictor
 
 TYPICAL, LABELLED = "typical.json", "examples.json"
-QUICK_MARK = "quick"
+FALLBACK_MARK = "quick"
 """The marker file in the folder of a fallback model, which was only fitted to a few masks from static cameras."""
 CACHED_LOGITS = "work/known.safetensors"
 """The file in a model's folder that caches its logits for the training images until `gwm segment` has used them."""
@@ -135,11 +134,6 @@ class Model:
         return self._known().finds_instances
 
     @property
-    def is_compact(self) -> bool:
-        """Whether the model lacks features. Use `capabilities` instead."""
-        return not self.capabilities.has_features
-
-    @property
     def classes(self) -> tuple[Category, ...]:
         """The classes that the model tells apart: none, or at least two."""
         return self._known().classes
@@ -166,7 +160,7 @@ class Model:
 
     def compact_detector(self) -> "CompactDetector":
         """Returns the detector of a model that `gwm distill` has trained, for that command's next steps."""
-        return cast("CompactFinder", self.predictor).detector
+        return cast("CompactPredictor", self.predictor).detector
 
     def _known(self) -> _Traits:
         if self._traits is None:
@@ -188,10 +182,10 @@ def _wrap(network: "Network") -> "tuple[Predictor, Capabilities]":
 
     if isinstance(network, Segmenter):
         return ObjectFinder(segmenter=network), OF_SEGMENTER
-    from gwm_model.inference.compact_finder import CompactFinder
+    from gwm_model.inference.compact_predictor import CompactPredictor
 
     description = network.description()
-    predictor = CompactFinder(detector=network, network=network.network)
+    predictor = CompactPredictor(detector=network, network=network.network)
     return predictor, kind_of(description).capabilities(description)
 
 
@@ -246,9 +240,9 @@ def describe_backbone(segmenter: "Segmenter") -> dict[str, str]:
     return {"name": segmenter.config.backbone.name, "weights": digest} | ({"known": known} if known else {})
 
 
-def is_quick(model: str) -> bool:
+def is_fallback(model: str) -> bool:
     """Whether a model folder holds a fallback model: one that gwm trains in seconds if all cameras are static."""
-    return storage.exists(storage.join(model, QUICK_MARK))
+    return storage.exists(storage.join(model, FALLBACK_MARK))
 
 
 def read_supervision(url: str) -> Supervision | None:
@@ -332,7 +326,7 @@ def write_segmenter(segmenter: "Network", url: str) -> str:
         return _sha256(Path(folder))
 
 
-def open_finder(config: SegmentConfig | EvaluateConfig, model: Model, device: str) -> "Predictor":
+def open_predictor(config: SegmentConfig | EvaluateConfig, model: Model, device: str) -> "Predictor":
     """Returns a model's predictor on a device, with a command's options. Raises GwmError if a part is missing."""
     from gwm_model.inference.predictor import default_batch_size
 
@@ -358,9 +352,9 @@ def open_finder(config: SegmentConfig | EvaluateConfig, model: Model, device: st
 
 
 def open_object_finder(config: SegmentConfig | EvaluateConfig, model: Model, device: str) -> "ObjectFinder":
-    """Calls `open_finder` for a model that must be a segmenter. Raises GwmError for any other."""
+    """Calls `open_predictor` for a model that must be a segmenter. Raises GwmError for any other."""
     model.segmenter(device)
-    return cast("ObjectFinder", open_finder(config, model, device))
+    return cast("ObjectFinder", open_predictor(config, model, device))
 
 
 def check_precision(precision: InferencePrecision, model: Model, device: str) -> None:

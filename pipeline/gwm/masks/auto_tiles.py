@@ -14,7 +14,7 @@ from gwm.common.errors import UnitError
 from gwm.config import FrameSelection, SegmentConfig
 from gwm.engine.planning import check_size
 from gwm.engine.resolve import with_original_decoding
-from gwm.formats.model import Model, open_finder
+from gwm.formats.model import Model, open_predictor
 from gwm.formats.record import DatasetRecord
 from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed
@@ -98,7 +98,7 @@ def _best_on_sample(config: SegmentConfig, model: Model) -> TileChoice:
     on_driver = replace(config, precision="auto", batch_size=None, refine=without_refinement, flow=None)
 
     def trial(tiles: int) -> Trial:
-        predictor = open_finder(replace(on_driver, tiles=tiles), model, "cpu")
+        predictor = open_predictor(replace(on_driver, tiles=tiles), model, "cpu")
         found = _find_objects(predictor, sample, model.inputs.side_px)
         progress.advance()
         return found

@@ -60,9 +60,6 @@ class Route(Protocol):
         ...
 
 
-Predictor = Route
-
-
 @dataclass(slots=True, kw_only=True)
 class _BaseChunk(Unit):
     names: Sequence[str]
@@ -158,7 +155,7 @@ class Regions:
     """The neural network's outputs for a chunk of images, without tensors, to send to postprocessing."""
 
     masks: Sequence[npt.NDArray[np.float32]] = ()
-    """Each image's region probabilities [K, h, w]; K is 0 unless `write_segments` is set."""
+    """Each image's region probabilities [K, h, w], with `write_segments`; else none."""
     object_probability: Sequence[npt.NDArray[np.float32]] = ()
     """Each image's foreground probability [h, w]."""
     object_scores: Sequence[float] = ()

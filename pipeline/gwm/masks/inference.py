@@ -14,7 +14,7 @@ from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.resources import torch_device
 from gwm.formats.masks import encode_mask, frame_path, instance_columns, mask_columns
-from gwm.formats.model import open_finder, read_cached_logits
+from gwm.formats.model import open_predictor, read_cached_logits
 from gwm.formats.objects import without_ids
 from gwm.io import storage
 from gwm.masks.chunks import (
@@ -58,7 +58,7 @@ def predictor_of(job: Job[SegmentConfig], device: str, num_threads: int) -> Pred
     set_up_torch(num_threads, device)
     if config.precision == "auto" and not output.record.settings.allows_int8:
         config = replace(config, precision=precision_on(device, "auto"))
-    predictor = open_finder(config, model, device).with_options(
+    predictor = open_predictor(config, model, device).with_options(
         with_instances=config.write_objects, stills_as_frames=output.record.settings.prepares_stills_as_frames
     )
     if model.url == storage.join(output.url, "model") and tuple(config.input_scales) == (1.0,):
@@ -66,7 +66,7 @@ def predictor_of(job: Job[SegmentConfig], device: str, num_threads: int) -> Pred
     return predictor
 
 
-def finder_of(job: Job[SegmentConfig], device: str, num_threads: int) -> VideoPredictor:
+def video_predictor_of(job: Job[SegmentConfig], device: str, num_threads: int) -> VideoPredictor:
     """Calls `predictor_of` for a job whose model has a video mode."""
     return cast("VideoPredictor", predictor_of(job, device, num_threads))
 
@@ -159,7 +159,7 @@ def as_regions(outputs: Sequence[ModelOutput], *, with_masks: bool = False) -> R
     """Converts network outputs to NumPy arrays, which can be sent to a worker on another machine."""
     foregrounds = [output for output in outputs if isinstance(output, NetworkOutput)]
     return Regions(
-        masks=[each.regions.numpy()[: None if with_masks else 0] for each in foregrounds],
+        masks=[each.regions.numpy() for each in foregrounds if with_masks],
         object_probability=[each.probability.numpy() for each in foregrounds],
         object_scores=[float(each.object_score) for each in foregrounds if each.object_score is not None],
         raw_objects=[each.raw_objects for each in foregrounds],
@@ -173,9 +173,12 @@ def _foregrounds(
 ) -> list[NetworkOutput]:
     """Undoes `as_regions` for a model that predicts a foreground, and applies `min_object_score`."""
     regions = predicted.regions
+    probabilities = [*map(torch.from_numpy, regions.object_probability)]
+    # Unless the regions are to be written, only the foreground is sent, and it stands in for them.
+    masks = [*map(torch.from_numpy, regions.masks)] or [probability[None] for probability in probabilities]
     outputs = [
-        NetworkOutput(torch.from_numpy(masks), None, torch.from_numpy(probability), is_refined=is_refined)
-        for masks, probability in zip(regions.masks, regions.object_probability, strict=True)
+        NetworkOutput(of_image, None, probability, is_refined=is_refined)
+        for of_image, probability in zip(masks, probabilities, strict=True)
     ]
     for place, raw_objects in enumerate(regions.raw_objects if predicted.chunk.as_stills else ()):
         outputs[place] = replace(outputs[place], raw_objects=raw_objects, tiles=int(config.tiles or 1))

@@ -44,9 +44,6 @@ class ModelRoute:
         return postprocess_chunk(predicted, job.config, roi, is_refined=predicted.regions.is_refined)
 
 
-ModelPredictor = ModelRoute
-
-
 class Router:
     """Chooses the model that segments each chunk of images or frames. This base class always chooses the job's own."""
 

@@ -26,8 +26,8 @@ from gwm.engine.progress import write_summary
 from gwm.engine.resolve import with_original_decoding
 from gwm.engine.run import SharedOptions, open_run, uses_ray
 from gwm.engine.workload import Workload
-from gwm.extras.recordings.students.job import Students
-from gwm.extras.recordings.tracks.files import merged
+from gwm.extras.recordings.students.job import StudentTraining
+from gwm.extras.recordings.tracks.files import unite_by_track_id
 from gwm.extras.render.cutouts import cut_out_pixels, read_with_mask
 from gwm.formats.dataset import Dataset
 from gwm.formats.flow_reader import steps_for
@@ -183,7 +183,7 @@ def open_job(config: SegmentConfig, images: JobInputs) -> Job[SegmentConfig]:
     if plan.learning is None:
         return plan.job
     with open_run(plan.job, plan.options, plan.workload) as run:
-        return segment.obtain_model(run, plan, Students(run, config, images))[0]
+        return segment.obtain_model(run, plan, StudentTraining(run, config, images))[0]
 
 
 def learned_model(config: SegmentConfig, images: JobInputs, *, has_served: bool) -> Model:  # noqa: ARG001
@@ -288,7 +288,7 @@ class VideoObjects:
         """The object columns of each frame, in order, once the last frame was added."""
         numbers = self._tracker.numbers()
         for rles, size in self._frames:
-            objects = merged(((numbers[label], rle) for label, rle in rles.items()), size)
+            objects = unite_by_track_id(((numbers[label], rle) for label, rle in rles.items()), size)
             yield {"object_ids": [*objects], "objects_rle": [*objects.values()]}
 
 

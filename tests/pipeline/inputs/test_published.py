@@ -21,7 +21,7 @@ from gwm.common.console import say_once
 from gwm.common.errors import GwmError
 from gwm.config import DecodeLimits
 from gwm.extras.demo.scenes import write_video
-from gwm.extras.recordings.file_names import read_name
+from gwm.extras.recordings.file_names import parse_recording_name
 from gwm.inputs.files import read_contents
 from gwm.inputs.kinds import Source
 from gwm.inputs.patterns import expand_braces
@@ -312,7 +312,7 @@ def test_a_region_that_two_names_fit_is_said(
     ],
 )
 def test_of_two_times_in_a_name_the_first_is_the_start(name: str, pattern: str) -> None:
-    assert str(read_name(name, pattern=pattern).time) == "2024-05-28 14:30:00"
+    assert str(parse_recording_name(name, pattern=pattern).time) == "2024-05-28 14:30:00"
 
 
 def test_the_files_of_an_axis_camera_have_its_serial_number() -> None:
@@ -321,7 +321,7 @@ def test_the_files_of_an_axis_camera_have_its_serial_number() -> None:
         "20210712/14/20210712_141048_5E30_ACCC8E123456/20210712_14/20210712_141548_0A1F.mkv",
         "20210713/09/20210713_090000_BEEF_ACCC8E123456/20210713_09/20210713_090000_1234.mkv",
     )
-    found = [*map(read_name, names)]
+    found = [*map(parse_recording_name, names)]
     assert {each.camera for each in found} == {"ACCC8E123456"}
     assert str(found[1].time) == "2021-07-12 14:15:48"
-    assert {read_name(name.rpartition("/")[2]).camera for name in names} == {""}
+    assert {parse_recording_name(name.rpartition("/")[2]).camera for name in names} == {""}

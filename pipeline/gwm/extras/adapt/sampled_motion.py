@@ -16,7 +16,7 @@ from gwm.inputs.sandbox import sandboxed
 from gwm.media.frames import FrameList, all_frames
 from gwm.media.video import probe
 from gwm_model.bars import Content, find_content
-from gwm_model.extras.cameras.teacher import SURE_PEAK, sure_pieces
+from gwm_model.extras.cameras.teacher import CONFIDENT_PEAK, confident_components
 from gwm_model.flow.estimator import DisFlow
 from gwm_model.flow.shots import find_cuts
 from gwm_model.images import InputSize, anchor_positions, resize_image
@@ -121,5 +121,5 @@ def sample_motion(
             cv2.dilate(cv2.blur(background.spread[..., 0], (7, 7)), np.ones((15, 15), np.uint8))
             > NOISE_LEVELS
         )
-        is_scenery = stirs[::SCALE, ::SCALE] & (sure_pieces(logits, SURE_PEAK) < 0)
+        is_scenery = stirs[::SCALE, ::SCALE] & (confident_components(logits, CONFIDENT_PEAK) < 0)
         yield SampledMotion(at, content, as_label(logits), is_scenery)

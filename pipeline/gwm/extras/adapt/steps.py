@@ -23,7 +23,7 @@ from gwm.extras.adapt.photographs import CachedLogits, Measured, learn_from_phot
 from gwm.extras.adapt.plan import LearningPlan, forecast
 from gwm.extras.adapt.report import write_adaptation_report
 from gwm.formats import ownership
-from gwm.formats.model import QUICK_MARK, Model, builtin_segmenter, describe_backbone, write_segmenter
+from gwm.formats.model import FALLBACK_MARK, Model, builtin_segmenter, describe_backbone, write_segmenter
 from gwm.formats.record import update_record
 from gwm.formats.validation import read_validation, write_validation
 from gwm.io import storage
@@ -68,7 +68,7 @@ def learn(
 ) -> tuple[Learned, dict[str, Any]]:
     """Takes these steps, or those of the plan; writes and returns the model, with its report and its summary."""
     if steps is None and not plan.only_fits_examples:
-        ownership.delete(storage.join(plan.job.output.url, QUICK_MARK))  # of a run that was killed
+        ownership.delete(storage.join(plan.job.output.url, FALLBACK_MARK))  # of a run that was killed
         inform(f"gwm: {forecast(plan.job.config, len(plan.photographs), len(plan.videos))}")
     began, job = time.monotonic(), plan.job.begin()
     if plan.listing and not job.output.record.listing:

@@ -18,7 +18,7 @@ from gwm.extras.distill.teacher import LabelledSample
 from gwm.extras.distill.training import INTERIM, TRAINED, left_out_examples
 from gwm.extras.distill.training_set import instances_of
 from gwm.formats.masks import MaskRow
-from gwm.formats.model import Model, open_finder
+from gwm.formats.model import Model, open_predictor
 from gwm.formats.validation import read_validation
 from gwm_model.config import MIN_CONFIDENCE
 from gwm_model.detector.calibration import MIN_THRESHOLD, count_error_at
@@ -28,10 +28,10 @@ from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.interface import DecodingRequest
 from gwm_model.detector.metrics import ImageComparison, ap50
 from gwm_model.images import anchor_positions
-from gwm_model.inference.compact_finder import CompactFinder
+from gwm_model.inference.compact_predictor import CompactPredictor
 
 if TYPE_CHECKING:
-    from gwm.formats.model import AnyFinder
+    from gwm_model.inference.predictor import Predictor
 
 MAX_SCENES = 512
 """The detector remembers the embeddings of up to so many training images."""
@@ -98,7 +98,7 @@ class Assess(Stage[LabelledSample, Assessment]):
 
     def _see(self, model: Model, sample: LabelledSample, names: Sequence[str]) -> dict[str, _Seen]:
         """Runs an uncalibrated detector on some images of the sample, and compares it with their labels."""
-        finder = CompactFinder.of(model.compact_detector(), self._device)
+        finder = CompactPredictor.of(model.compact_detector(), self._device)
         wanted = {*names}
         scored = sample.held_out | sample.examples.keys()
         seen = {}
@@ -149,12 +149,12 @@ class Assess(Stage[LabelledSample, Assessment]):
         return seconds
 
 
-def both_finders(teacher: Model, tiles: int | None, detector: Model, device: str) -> "dict[str, AnyFinder]":
+def both_finders(teacher: Model, tiles: int | None, detector: Model, device: str) -> "dict[str, Predictor]":
     """Opens the teacher with its tiles, and the detector, as `gwm segment write_objects=true` would."""
     config = SegmentConfig(images="", output="", write_objects=True)
     return {
-        "teacher": open_finder(replace(config, tiles=tiles), teacher, device),
-        "detector": open_finder(config, detector, device),
+        "teacher": open_predictor(replace(config, tiles=tiles), teacher, device),
+        "detector": open_predictor(config, detector, device),
     }
 
 

@@ -38,7 +38,7 @@ from gwm_model.detector.compact.scale import Pyramid, choose_pyramid
 from gwm_model.detector.labels.image import LabelledImage
 from gwm_model.detector.objects import Instance
 from gwm_model.images import Image, decode_image, encode_image, encode_pixels
-from gwm_model.inference.compact_finder import CompactFinder
+from gwm_model.inference.compact_predictor import CompactPredictor
 
 EntriesByImage = Mapping[str, Sequence[PieceEntry]]
 
@@ -142,7 +142,7 @@ class WriteFusedPieces(WritePieces):
     def load(self, device: str, num_threads: int) -> None:
         """Loads the co-teacher, and fits any probe. That takes seconds, and gives each worker the same one."""
         set_up_torch(num_threads, device)
-        finder = CompactFinder.of(self._co_teacher.compact_detector(), device)
+        finder = CompactPredictor.of(self._co_teacher.compact_detector(), device)
         self._finder = replace(finder, min_confidence=BACKGROUND_CONFIDENCE)
         if not self._class_names:
             return

@@ -16,7 +16,7 @@ from gwm.formats.truth.objects import ObjectTruth
 from gwm_model.images import anchor_positions
 
 if TYPE_CHECKING:
-    from gwm.formats.model import AnyFinder
+    from gwm_model.inference.predictor import Predictor
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +40,7 @@ class ValidationBoxes:
             )
         return ValidationBoxes(truth, config.decode)
 
-    def score(self, finders: "Mapping[str, AnyFinder]") -> dict[str, Any]:
+    def score(self, finders: "Mapping[str, Predictor]") -> dict[str, Any]:
         """Returns the numbers of images and of true objects, and the scores of each model under its name."""
         images = self.truth.images
         scores: dict[str, Any] = {"images": len(images), "true_objects": self.truth.counts.total()}

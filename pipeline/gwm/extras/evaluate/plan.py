@@ -14,7 +14,7 @@ from gwm.engine.resolve import check_job_precision, resolve
 from gwm.extras.evaluate.layouts import AnnotatedSequence, GroundTruth, official_positions, paper_positions
 from gwm.extras.evaluate.metrics import Scores
 from gwm.extras.evaluate.predictions import Place, Predictions
-from gwm.extras.export.changes import find_changes, without_notes
+from gwm.extras.export.changes import find_changes, without_log_messages
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import unit_of
 from gwm.formats.model import Model, check_finder, refinement_for
@@ -204,7 +204,7 @@ def _layout_frames(sequence: AnnotatedSequence) -> FrameList:
 
 def _given_frames(spec: str, limits: DecodeLimits, *, is_video: bool) -> FindFrames:
     """Frames of `images=`: videos and folders of frames by their last name, single images by their paths."""
-    with without_notes():
+    with without_log_messages():
         found = [*find_images(spec, frames=None if is_video else False, limits=limits)]
 
     def find(sequence: AnnotatedSequence) -> FrameList:

@@ -17,7 +17,7 @@ from gwm.extras.evaluate.plan import FramesToScore, ScoredFrames
 from gwm.extras.evaluate.score_sequence import ScoreSequence, extremes, sample_of
 from gwm.formats.flow_reader import VideoFlow, read_video_flow
 from gwm.formats.mask_files import read_truth
-from gwm.formats.model import open_finder
+from gwm.formats.model import open_predictor
 from gwm.masks.chunks import LoadedImages
 from gwm.masks.load_chunk import load_frames, load_frames_as_stills, load_stills
 from gwm.masks.plan_chunks import window_spans
@@ -51,7 +51,7 @@ class ScoreModel(ScoreSequence):
         if self._model is None:
             raise ValueError("there is no model to score")
         set_up_torch(num_threads, device)
-        self._predictor = open_finder(self._config, self._model, device).with_options(with_instances=False)
+        self._predictor = open_predictor(self._config, self._model, device).with_options(with_instances=False)
         self._has_video_mode = self._model.capabilities.has_video_mode
 
     def work(self, unit: FramesToScore) -> Iterator[ScoredFrames]:

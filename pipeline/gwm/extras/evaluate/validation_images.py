@@ -25,7 +25,7 @@ from gwm.extras.evaluate.objects.stages import segmented
 from gwm.extras.evaluate.objects.truth import find_object_truth, with_images
 from gwm.extras.evaluate.plan import FramesToScore, image_files, plan_scores
 from gwm.extras.evaluate.score_model import ModelScorer, ScoredFrame
-from gwm.extras.export.changes import without_notes
+from gwm.extras.export.changes import without_log_messages
 from gwm.formats.comparison import suggested_threshold
 from gwm.formats.model import builtin_segmenter
 from gwm.formats.objects import ObjectList
@@ -79,7 +79,7 @@ class ValidationImages:
                 truth = with_images(replace(truth, images=images), config)
                 files = [image_at(each.url) for each in truth.images]
                 say(f"gwm: the validation scores {truth.in_words()}")
-        with without_notes():
+        with without_log_messages():
             config = with_original_decoding(config, files, None)
         return ValidationImages(config, builtin_segmenter(), truth, planned)
 

@@ -144,7 +144,7 @@ def find_changes(
 
 
 @contextmanager
-def without_notes() -> Iterator[None]:
+def without_log_messages() -> Iterator[None]:
     """Suppresses this thread's log messages, since those of a listing advise options that only the jobs take."""
     thread = threading.get_ident()
 
@@ -196,7 +196,7 @@ class _ChangeSearch:
 
         An input whose file is gone is "deleted". One whose file is as it was gets the change `if_unchanged`.
         """
-        with without_notes():
+        with without_log_messages():
             inputs = Inputs(self._spec, self._limits, self._root)
         urls = {name: inputs.frame_list([MaskRow(source=name)]).urls[0] for name in names}
         sources = [Source(url=url, name=name, kind="video") for name, url in urls.items()]
@@ -337,7 +337,7 @@ class _ChangeSearch:
 
 def _next_batch(sources: Iterator[Source]) -> list[Source]:
     """Takes the next inputs from a listing, without the listing's log messages."""
-    with without_notes():
+    with without_log_messages():
         return list(islice(sources, INPUTS_PER_BATCH))
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from gwm.common.console import counted, printable, say
 from gwm.common.errors import GwmError
 from gwm.config import ExportConfig
-from gwm.extras.export.changes import name_and_parents, without_notes
+from gwm.extras.export.changes import name_and_parents, without_log_messages
 from gwm.formats.dataset import Dataset
 from gwm.formats.input_index import Manifest
 from gwm.inputs.files import is_there
@@ -50,7 +50,7 @@ def read_choice(config: ExportConfig, output: Dataset) -> Choice | None:
     manifest = Manifest(rows=output.rows())
     choice = Choice()
     unmatched = []
-    with without_notes():
+    with without_log_messages():
         for listed in find_images(spec, archives=True, limits=config.decode):
             if not choice.names and _locates_an_input(listed, manifest):
                 if was_made_from_list:

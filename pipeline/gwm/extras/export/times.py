@@ -25,8 +25,8 @@ from gwm.extras.export.track_rows import (
     track_sums,
     zones_at,
 )
-from gwm.extras.recordings.events import Activity, activity_of, find_events, timecode
-from gwm.extras.recordings.status import Statuses, untrusted_in_words
+from gwm.extras.recordings.events import Activity, collect_activity, find_events, timecode
+from gwm.extras.recordings.status import Statuses, describe_untrusted_videos
 from gwm.extras.recordings.time_of_day import StartTime, start_times
 from gwm.extras.recordings.videos import VideoMasks, shards_by_video
 from gwm.extras.recordings.zones import Zones
@@ -61,7 +61,7 @@ class ExportedVideos:
         current_inputs = config.changes.videos if isinstance(config, CheckedExport) else ()
         all_videos = Statuses(dataset, entries, current_inputs)
         if not entries_by_video and not (all_videos.names and config.format == "videos"):
-            warning = untrusted_in_words(all_videos.incomplete)
+            warning = describe_untrusted_videos(all_videos.incomplete)
             raise GwmError(
                 f"format={config.format} needs masks of videos, and {config.masks} has none"
                 + (f"; {warning}" if warning else ".")
@@ -83,7 +83,7 @@ class ExportedVideos:
         }
         """The status of every video, also of those without masks."""
         counts.update(status.word for status in self.statuses.values() if status.reason)
-        if warning := untrusted_in_words(self.statuses):
+        if warning := describe_untrusted_videos(self.statuses):
             say(f"gwm: {warning}")
 
     def __iter__(self) -> Iterator[VideoMasks]:
@@ -109,7 +109,7 @@ class ExportedVideos:
         zones = self.zones_of(video)
         self._warn_of_excluded_zones(video, zones)
         is_good_enough = partial(has_min_quality, config=config)
-        self.activities[name] = activity_of(video, config.events, config.decode, zones, is_good_enough)
+        self.activities[name] = collect_activity(video, config.events, config.decode, zones, is_good_enough)
         self.counts.update(videos=1, errors=sum(entry.num_errors for entry in entries))
 
     def _warn_of_excluded_zones(self, video: VideoMasks, zones: Mapping[str, Mask]) -> None:

@@ -22,7 +22,7 @@ from gwm.config import ExportConfig
 from gwm.extras.export.objects import object_columns
 from gwm.extras.export.shards import has_min_object_score, has_min_quality, mask_dataset, no_tracks_error
 from gwm.extras.export.tables import Row
-from gwm.extras.recordings.events import recorded_rows
+from gwm.extras.recordings.events import rows_without_breaks
 from gwm.extras.recordings.videos import VideoMasks
 from gwm.formats.masks import readable_mask
 from gwm.formats.objects import ID_COLUMN, NO_TRACK, ObjectRecord, columns_to_read, objects_in
@@ -227,7 +227,7 @@ def _read_frames(
     mask_columns = columns or ["mask_rle"]
     if video.has_head_objects:  # only an instance head's objects have confidences, and boxes of their own
         mask_columns = columns_to_read(mask_dataset(config))
-    for frames in recorded_rows(video, [*frame_columns, *mask_columns]):
+    for frames in rows_without_breaks(video, [*frame_columns, *mask_columns]):
         for frame in frames:
             if columns and frame[ID_COLUMN] is None:
                 raise no_tracks_error(video.name, config)

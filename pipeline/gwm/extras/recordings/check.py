@@ -22,7 +22,7 @@ from gwm.engine.job import Job
 from gwm.engine.job_run import JobRun
 from gwm.engine.stage import Stage
 from gwm.extras.recordings import changes, scenery
-from gwm.extras.recordings.events import activity_of
+from gwm.extras.recordings.events import collect_activity
 from gwm.extras.recordings.status import incomplete_videos
 from gwm.extras.recordings.students.records import pseudo_label_agreement, segmentation_method
 from gwm.extras.recordings.videos import VideoMasks, shards_by_video
@@ -158,12 +158,12 @@ def _write_results(job: Job[SegmentConfig], results: Mapping[str, CheckUpdate]) 
     has_examples = "examples" in read_validation(str(job.config.model))
     # Tiles add objects that rest, or whose motion is too small to measure.
     is_tiled = job.output.record.frames_as_stills and job.config.tiles != 1
-    is_compact = job.model is not None and job.model.is_compact
+    lacks_features = job.model is not None and not job.model.capabilities.has_features
     for name, result in results.items():
         if result.background_warning:
             checks.doubts[name] = result.background_warning
         score = result.agreement
-        if score is None or has_examples or is_tiled or is_compact:
+        if score is None or has_examples or is_tiled or lacks_features:
             checks.unscored[name] = score is not None and score < LEAST_AGREEMENT
         else:
             checks.agreements[name] = round(min(score, in_training.get(name, 1.0)), 3)
@@ -201,7 +201,7 @@ class CheckVideo(Stage[VideoToCheck, CheckUpdate]):
 
     def _check(self, unit: VideoToCheck) -> Iterator[CheckUpdate]:
         video = VideoMasks(self._job.output, unit.entries, self._limits)
-        has_event = activity_of(video, DEFAULT_EVENTS, self._limits).has_event(DEFAULT_EVENTS)
+        has_event = collect_activity(video, DEFAULT_EVENTS, self._limits).has_event(DEFAULT_EVENTS)
         frames = all_frames(unit.source, sandboxed(self._limits, probe, unit.source))
         summaries = _MaskSummaries.read(video)
         if summaries.frame_numbers[-1] >= len(frames):
@@ -347,7 +347,7 @@ def motion_agreements(
     """
     if not rows:
         return
-    if cast("Model", job.model).is_compact:  # it lacks the features by which motion is judged
+    if not cast("Model", job.model).capabilities.has_features:  # motion is judged by them
         if not has_event and not all(row.area_fraction for row in rows):
             yield 0.0
         return

@@ -1,6 +1,6 @@
 """Finds events: the spans of time in which a video's masks, or the objects of its instance head, are not empty.
 
-`activity_of` collects one video's candidates. `find_events` joins them across consecutive files, and drops short ones.
+`collect_activity` collects one video's candidates. `find_events` joins them across consecutive files, and drops short ones.
 The report stores the fields of `Event` and `Activity` as JSON, so their names must not change.
 """
 
@@ -100,7 +100,7 @@ class Activity:
         )
 
 
-def recorded_rows(video: VideoMasks, columns: Sequence[str]) -> Iterator[list[dict[str, Any]]]:
+def rows_without_breaks(video: VideoMasks, columns: Sequence[str]) -> Iterator[list[dict[str, Any]]]:
     """Yields `video.rows`, but a frame before a break in the recording lasts only as long as the frame before it."""
     step_s = video.clock.step_s
     previous_duration_s = step_s
@@ -115,7 +115,7 @@ def recorded_rows(video: VideoMasks, columns: Sequence[str]) -> Iterator[list[di
         yield rows
 
 
-def activity_of(
+def collect_activity(
     video: VideoMasks,
     config: EventsConfig,
     limits: DecodeLimits,
@@ -135,7 +135,7 @@ def activity_of(
 
     activity = Activity(length_s=video.clock.length_s)
     first_s = math.inf
-    for stored_rows in filter(None, recorded_rows(video, columns)):
+    for stored_rows in filter(None, rows_without_breaks(video, columns)):
         with readable_mask(video.name):
             rows = (
                 sandboxed(limits, _with_objects_as_masks, stored_rows)

@@ -110,7 +110,7 @@ class FileName(NamedTuple):
     """The number of that recording."""
 
 
-def read_name(name: str, path: str = "", pattern: str | None = None) -> FileName:
+def parse_recording_name(name: str, path: str = "", pattern: str | None = None) -> FileName:
     """Reads the start time and the camera from a video's name.
 
     Args:

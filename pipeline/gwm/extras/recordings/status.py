@@ -137,7 +137,7 @@ def _quarantine_reasons(output: Dataset) -> dict[ShardEntry, str]:
     return dict(filter(None, in_order(read, storage.list_files(storage.join(output.url, "quarantine")))))
 
 
-def untrusted_in_words(statuses: Mapping[str, Status]) -> str:
+def describe_untrusted_videos(statuses: Mapping[str, Status]) -> str:
     """Returns a message that names the videos which are not to be trusted, or "" if there are none."""
     named = [f"{printable(name)} ({status.word})" for name, status in statuses.items() if status.reason]
     if not named:

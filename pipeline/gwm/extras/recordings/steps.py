@@ -7,7 +7,7 @@ from gwm.config import SegmentConfig
 from gwm.engine.job_run import JobRun
 from gwm.engine.run import Run
 from gwm.extras.recordings.check import check_videos
-from gwm.extras.recordings.students.job import Students
+from gwm.extras.recordings.students.job import StudentTraining
 from gwm.extras.recordings.students.records import fast_path_summary, records_by_video
 from gwm.extras.recordings.tracks.job import track_videos
 from gwm.extras.render.overlays import write_overlays
@@ -23,7 +23,7 @@ class VideoSteps:
 
     def __init__(self, run: Run, config: SegmentConfig, inputs: JobInputs) -> None:
         """`config` is as the user gave it."""
-        self.students = Students(run, config, inputs)
+        self.students = StudentTraining(run, config, inputs)
         self._config = config
         self._inputs = inputs
 

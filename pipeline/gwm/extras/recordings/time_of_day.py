@@ -15,7 +15,7 @@ from typing import Literal, Protocol
 
 from gwm.common.console import printable, say_once
 from gwm.config import ClockConfig
-from gwm.extras.recordings.file_names import FileName, read_name, without_numbers
+from gwm.extras.recordings.file_names import FileName, parse_recording_name, without_numbers
 from gwm.media.ffmpeg.clock import Clock
 
 ClockSource = Literal["", "container", "container_end", "name", "chapter"]
@@ -139,7 +139,8 @@ def start_times(videos: Sequence[Recording], config: ClockConfig) -> dict[str, S
     """Returns each video's start by its name, ordered by camera and time. It warns of times that may be wrong."""
     zone = config.zone()
     all_files = [
-        _File(video, read_name(video.name, video.path, config.pattern), StartTime(), zone) for video in videos
+        _File(video, parse_recording_name(video.name, video.path, config.pattern), StartTime(), zone)
+        for video in videos
     ]
     cameras = _group_by_camera(all_files)
     for files in cameras.values():

@@ -1,6 +1,6 @@
 """The overlay of a video: the same video, as players show it, with its masks drawn over it, or its object cut out.
 
-An overlay is encoded in parts, one for each shard, which are then joined. A predictor may draw them while it makes the
+An overlay is encoded in parts, one for each shard, which are then joined. A route may draw them while it makes the
 masks. Any other part takes a second decoding: tracks come later, and full-sized frames are too large to pass on.
 """
 

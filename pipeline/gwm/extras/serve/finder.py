@@ -29,7 +29,7 @@ from gwm.common.torch_setup import usable_gpus
 from gwm.config import DecodeLimits, TrackingConfig
 from gwm.extras.render.cutouts import cutout_file, cutout_picture, read_background
 from gwm.extras.serve.single_images import AT_ONCE, check_min_confidence, single_image_config
-from gwm.formats.model import Model, builtin_segmenter, open_finder
+from gwm.formats.model import Model, builtin_segmenter, open_predictor
 from gwm.inputs.kinds import is_web
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
@@ -207,7 +207,7 @@ def load(
         survive_fork(where)
     opened = _open_model(model, revision)
     check_min_confidence(config, opened)
-    finder = open_finder(config, opened, where)
+    finder = open_predictor(config, opened, where)
     return Finder(finder, str(model or "(built-in)"), config.decode)
 
 

@@ -26,7 +26,7 @@ from gwm.extras.serve.single_images import (
     single_image_config,
 )
 from gwm.formats.masks import MaskRow, decode_mask
-from gwm.formats.model import Model, open_finder
+from gwm.formats.model import Model, open_predictor
 from gwm.inputs.sandbox import sandboxed
 from gwm.media.images import downscale_single
 from gwm.media.pictures import encode_mask_png
@@ -46,7 +46,7 @@ class ServedModel:
         check_min_confidence(config, model)
         device = "cuda" if usable_gpus() else "cpu"
         set_up_torch(torch.get_num_threads(), device)
-        self._finder, self._limits = open_finder(config, model, device), config.decode
+        self._finder, self._limits = open_predictor(config, model, device), config.decode
         self._config = config
         self._model = model
 

@@ -24,8 +24,8 @@ from gwm_model.detector.interface import DecodingRequest
 from gwm_model.detector.labels.image import LabelledImage
 from gwm_model.detector.metrics import ImageComparison
 from gwm_model.detector.objects import Category, Instance
-from gwm_model.inference import compact_finder
-from gwm_model.inference.compact_finder import CompactFinder
+from gwm_model.inference import compact_predictor
+from gwm_model.inference.compact_predictor import CompactPredictor
 from gwm_model.postprocessing.components import iou
 from tests.pretended_gpu import pretended_gpu
 
@@ -192,8 +192,8 @@ def detector() -> CompactDetector:
 def test_windows_and_fused_layers_change_no_output(
     detector: CompactDetector, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(compact_finder, "WINDOW_PX", 192)
-    finder = replace(CompactFinder.of(detector), precision="float32")
+    monkeypatch.setattr(compact_predictor, "WINDOW_PX", 192)
+    finder = replace(CompactPredictor.of(detector), precision="float32")
     for shape in ((32, 624, 3), (624, 32, 3)):
         image = np.random.default_rng(0).integers(256, size=shape, dtype=np.uint8)
         with torch.no_grad():
@@ -204,7 +204,7 @@ def test_windows_and_fused_layers_change_no_output(
 def test_on_a_gpu_images_of_similar_shapes_share_a_batch(detector: CompactDetector) -> None:
     batch_sizes: list[int] = []
     with pretended_gpu() as waits:
-        finder = replace(CompactFinder.of(detector, "cuda"), batch_size=64, precision="float32")
+        finder = replace(CompactPredictor.of(detector, "cuda"), batch_size=64, precision="float32")
         finder.network.register_forward_pre_hook(lambda _, given: batch_sizes.append(len(given[0])))
         images = [finder.downscaler(np.zeros((300 + more, 400, 3), np.uint8)) for more in range(-12, 0)]
         waits.clear()

@@ -62,7 +62,7 @@ def test_computing_only_what_changes_gives_the_masks_of_whole_frames(gain):
     frames = [*(gain * frames).astype(np.uint8)]
     whole = np.stack(student.probability(frames)) > 0.5
     student.network.register_forward_pre_hook(lambda _, given: shapes.append(given[0][0, 0].numel()))
-    followed = np.stack([each.probability for each in student.predict(frames)]) > 0.5
+    followed = np.stack(student.predict(frames)) > 0.5
     assert whole[2:10].any((1, 2)).all()
     assert iou(followed, whole) > 0.97
     assert sum(shapes) < 0.3 * whole.size
@@ -95,4 +95,4 @@ def test_a_student_trains_and_predicts_on_a_gpu(monkeypatch):
         student = distilled(frames, masks, "cuda").student
         assert student.backgrounds.is_cuda
         (found,) = student.predict(frames[:1])
-    torch.testing.assert_close(found.probability, expected.probability, rtol=0, atol=1e-2)
+    torch.testing.assert_close(found, expected, rtol=0, atol=1e-2)

@@ -31,7 +31,7 @@ from gwm.formats.masks import decode_mask, encode_mask
 from gwm.formats.model import fresh_segmenter
 from gwm.resume.verify import verify
 from gwm_model.config import SegmenterConfig
-from gwm_model.extras.cameras import fallback_model, teacher, teaching
+from gwm_model.extras.cameras import fallback_model, pseudo_label_training, teacher
 from gwm_model.extras.cameras.views import thumbnail
 from gwm_model.images import InputSize, encode_image
 from gwm_model.networks.segmenter import Segmenter
@@ -58,10 +58,10 @@ def small(clips, without_ray, monkeypatch):
     monkeypatch.setattr(Segmenter, "inputs", lambda *_: InputSize((84, 126), 14))
     monkeypatch.setattr(teacher, "LABELLER_PX", SIZE)
     monkeypatch.setattr(teacher, "MAX_UPSCALING", 1.0)
-    monkeypatch.setattr(teaching, "NUM_TRAINING_FRAMES", 8)
-    monkeypatch.setattr(teaching, "FIRST_STEPS", 60)
-    monkeypatch.setattr(teaching, "FURTHER_STEPS", 20)
-    monkeypatch.setattr(teaching, "UNCERTAINTY_CANDIDATES", 4)
+    monkeypatch.setattr(pseudo_label_training, "NUM_TRAINING_FRAMES", 8)
+    monkeypatch.setattr(pseudo_label_training, "FIRST_STEPS", 60)
+    monkeypatch.setattr(pseudo_label_training, "FURTHER_STEPS", 20)
+    monkeypatch.setattr(pseudo_label_training, "UNCERTAINTY_CANDIDATES", 4)
     monkeypatch.setattr(fallback_model, "STEPS_FOR_ONE_CAMERA", 12)
     monkeypatch.setattr(plan, "load_estimator", Mock())
     monkeypatch.setattr(steps, "learn_from_motion", Mock(side_effect=GwmError("By the full method.")))
@@ -71,10 +71,10 @@ def small(clips, without_ray, monkeypatch):
 def barely_trained(small, monkeypatch):
     """Skips most training and the check against motion, for tests that ignore the quality of masks."""
     monkeypatch.setattr(check, "motion_agreements", lambda *_: [0.9])
-    monkeypatch.setattr(teaching, "FIRST_STEPS", 4)
-    monkeypatch.setattr(teaching, "FURTHER_STEPS", 4)
-    monkeypatch.setattr(teaching, "RETRAIN_BELOW", -1.0)
-    monkeypatch.setattr(teaching, "MIN_AGREEMENT", -1.0)
+    monkeypatch.setattr(pseudo_label_training, "FIRST_STEPS", 4)
+    monkeypatch.setattr(pseudo_label_training, "FURTHER_STEPS", 4)
+    monkeypatch.setattr(pseudo_label_training, "RETRAIN_BELOW", -1.0)
+    monkeypatch.setattr(pseudo_label_training, "MIN_AGREEMENT", -1.0)
 
 
 def segment(*options, output="masks"):
@@ -173,9 +173,9 @@ def test_a_clip_without_a_student_needs_the_full_training(cause, monkeypatch, ca
     write_video(
         Path("videos/a.mp4"), np.stack([np.roll(f, n * ("view" in cause), 1) for n, f in enumerate(frames)])
     )
-    monkeypatch.setattr(teaching, "MIN_AGREEMENT", 0.9)  # which so few steps do not reach
+    monkeypatch.setattr(pseudo_label_training, "MIN_AGREEMENT", 0.9)  # which so few steps do not reach
     if "memory" in cause:
-        monkeypatch.setattr(teaching, "teach", Mock(side_effect=torch.OutOfMemoryError))
+        monkeypatch.setattr(pseudo_label_training, "train_student", Mock(side_effect=torch.OutOfMemoryError))
     assert segment(*[cause] * ("=" in cause)) == 1
     said = capsys.readouterr().err
     assert "By the full method" in said
@@ -185,14 +185,14 @@ def test_a_clip_without_a_student_needs_the_full_training(cause, monkeypatch, ca
 
 @pytest.mark.usefixtures("barely_trained")
 def test_a_student_that_runs_out_of_memory_once_is_trained_again(monkeypatch):
-    teach, errors = teaching.teach, [torch.OutOfMemoryError("out of memory")]
+    teach, errors = pseudo_label_training.train_student, [torch.OutOfMemoryError("out of memory")]
 
     def flaky(*arguments):
         if errors:
             raise errors.pop()
         return teach(*arguments)
 
-    monkeypatch.setattr(teaching, "teach", flaky)
+    monkeypatch.setattr(pseudo_label_training, "train_student", flaky)
     assert segment() == DONE
     assert not errors
     assert json.loads(Path("masks/summary.json").read_text())["ways"] == {
@@ -211,7 +211,7 @@ def test_a_student_that_runs_out_of_memory_once_is_trained_again(monkeypatch):
 )
 def test_a_rerun_trains_the_student_that_a_failed_device_could_not(error, monkeypatch, capsys):
     with monkeypatch.context() as patch:
-        patch.setattr(teaching, "teach", failing := Mock(side_effect=error))
+        patch.setattr(pseudo_label_training, "train_student", failing := Mock(side_effect=error))
         assert segment() == 1
     assert failing.call_count == 2
     assert ("By the full method" if "memory" in str(error) else "CUDA error") in capsys.readouterr().err
@@ -239,7 +239,9 @@ def test_on_a_gpu_frames_pass_the_backbone_in_batches():
     segmenter = fresh_segmenter(SegmenterConfig()).eval()
     segmenter.backbone.register_forward_pre_hook(lambda _, given: sizes.append(len(given[0])))
     with pretended_gpu():
-        trained = teaching.teach(teacher.Footage(pictures, small, [0] * 30, 120), segmenter.to("cuda"))
+        trained = pseudo_label_training.train_student(
+            teacher.Footage(pictures, small, [0] * 30, 120), segmenter.to("cuda")
+        )
         assert trained.student.backgrounds.is_cuda
         assert len(fallback_model.stack_examples(trained.examples)["maps"]) == sum(sizes) > 2 * len(sizes)
 

@@ -8,7 +8,7 @@ import pytest
 
 from gwm.common.console import say_once
 from gwm.config import ClockConfig
-from gwm.extras.recordings.file_names import read_name
+from gwm.extras.recordings.file_names import parse_recording_name
 from gwm.extras.recordings.time_of_day import start_times
 from gwm.inputs.kinds import Source
 from gwm.media.ffmpeg.clock import Clock
@@ -198,4 +198,4 @@ def test_chapters_get_their_own_start_times(capsys):
 def test_only_files_of_one_camera_follow_each_other(names, follows):
     names = names.split()
     expected = [name if follows else None for name in names[:-1]]
-    assert [each.follows for each in starts(*names)[1:]] == expected, [*map(read_name, names)]
+    assert [each.follows for each in starts(*names)[1:]] == expected, [*map(parse_recording_name, names)]

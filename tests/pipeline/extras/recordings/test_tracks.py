@@ -100,7 +100,10 @@ def test_an_interrupted_tracking_resumes_to_the_same_bytes(monkeypatch):
     with keeping_torch_settings():
         torch.set_num_threads(2)
         assert segment(OBJECTS, output="whole") == DONE
-    spies = [interrupt(monkeypatch, *each) for each in (("survey_masks", 0), ("detect", 20), ("merged", 20))]
+    spies = [
+        interrupt(monkeypatch, *each)
+        for each in (("survey_masks", 0), ("detect", 20), ("unite_by_track_id", 20))
+    ]
     for _ in spies:
         assert segment(OBJECTS) == 130
         assert main(["export", "masks", "tracks.csv"]) == 1
@@ -125,7 +128,7 @@ def test_changed_options_repeat_only_linking_and_drawing(monkeypatch, capsys):
     assert segment(OBJECTS, "write_files=true") == DONE
     first, marked = shard_bytes("masks"), Path("masks/cam.mp4").read_bytes()
     monkeypatch.setattr(stages, "detect", None)
-    interrupt(monkeypatch, "merged", 34)
+    interrupt(monkeypatch, "unite_by_track_id", 34)
     assert segment(OBJECTS, "tracks.max_hidden_s=0.5") == 130
     assert main(["export", "masks", "tracks.csv"]) == 1, "it has track IDs of both runs"
     assert segment(OBJECTS, "tracks.max_hidden_s=0.5", "write_files=true") == DONE

@@ -82,7 +82,7 @@ def test_a_worker_takes_no_gpu_that_ray_has_not_assigned_to_it(ray_local: None) 
     def device(*assigned: int) -> str:
         with (
             mock.patch("gwm.extras.serve.finder.usable_gpus", return_value=1),
-            mock.patch("gwm.extras.serve.finder.open_finder") as opened,
+            mock.patch("gwm.extras.serve.finder.open_predictor") as opened,
             mock.patch("ray.get_gpu_ids", return_value=[*assigned] or ray.get_gpu_ids()),
         ):
             gwm.AddMasks(MODEL)

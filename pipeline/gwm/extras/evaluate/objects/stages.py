@@ -12,7 +12,7 @@ from gwm.extras.evaluate.objects.scores import ComparedImage, compare
 from gwm.extras.evaluate.predictions import Place, Predictions, read_predictions, shard_rows
 from gwm.extras.evaluate.score_sequence import ScoreSequence
 from gwm.formats.masks import MaskRow, encode_mask, instance_columns, mask_columns
-from gwm.formats.model import open_finder
+from gwm.formats.model import open_predictor
 from gwm.formats.objects import columns_to_read, field_name
 from gwm.formats.truth.objects import ImageObjects
 from gwm.masks.load_chunk import load_stills
@@ -90,7 +90,7 @@ class CompareModelObjects(CompareObjects):
         if self._model is None:
             raise ValueError("there is no model to score")
         set_up_torch(num_threads, device)
-        self._finder = open_finder(self._config, self._model, device)
+        self._finder = open_predictor(self._config, self._model, device)
 
     def _rows(self, unit: ImagesToCompare) -> Iterator[MaskRow]:
         with as_gwm_error((UnitError, FloatingPointError), "An image of the ground truth cannot be scored"):

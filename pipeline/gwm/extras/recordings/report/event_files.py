@@ -16,7 +16,7 @@ from gwm.common.errors import GwmError, UnitError
 from gwm.common.fingerprint import digest
 from gwm.config import EventsConfig, SegmentConfig
 from gwm.engine.stage import Stage
-from gwm.extras.recordings.events import Activity, Event, activity_of
+from gwm.extras.recordings.events import Activity, Event, collect_activity
 from gwm.extras.recordings.videos import VideoMasks
 from gwm.extras.render.write_overlay import VideoRenderer, draw_mask, palette_index
 from gwm.formats import ownership
@@ -113,7 +113,7 @@ class SummariseVideo(Stage[VideoFiles, VideoSummary]):
             length_s=video.clock.length_s,
             clock=video.clock,
             first_row=video.first_row() if is_in_archive else MaskRow(source=video.name, frame_index=0),
-            activity=activity_of(video, self._config.events, self._config.decode),
+            activity=collect_activity(video, self._config.events, self._config.decode),
         )
         content = asdict(summary)
         for column in CLASS_COLUMNS:  # they are empty, and earlier versions cannot read a row with them

@@ -9,7 +9,7 @@ from gwm.common.console import Progress
 from gwm.config import SegmentConfig
 from gwm.engine.executor import Executor
 from gwm.extras.recordings.events import Event, find_events, timecode
-from gwm.extras.recordings.file_names import read_name
+from gwm.extras.recordings.file_names import parse_recording_name
 from gwm.extras.recordings.report.content import Moment, Timeline
 from gwm.extras.recordings.report.event_files import (
     DrawEvents,
@@ -105,7 +105,9 @@ class TimelineBuilder:
     def _with_time_from_name(self, timeline: Timeline) -> Timeline:
         """Dates a video without masks by its name, if possible, so that its hour does not look uneventful."""
         clock = self._config.clock
-        name = read_name(timeline.video, storage.follow(self._output.root, timeline.video), clock.pattern)
+        name = parse_recording_name(
+            timeline.video, storage.follow(self._output.root, timeline.video), clock.pattern
+        )
         if not (clock.from_names and name.time) or name.may_be_counter:
             return timeline
         began = name.time.astimezone(clock.zone()) if name.time.tzinfo and clock.time_zone else name.time

@@ -204,8 +204,8 @@ class PseudoLabelTeacher:
         self, group: SegmentGroup, frames: Sequence[CandidateFrame], sections: list[SectionKey]
     ) -> "TrainingResult":
         """Trains a student on a group's candidates. The result numbers the sections by their index in `sections`."""
+        from gwm_model.extras.cameras.pseudo_label_training import train_student
         from gwm_model.extras.cameras.teacher import Footage
-        from gwm_model.extras.cameras.teaching import teach
         from gwm_model.extras.cameras.training import TrainingResult
 
         if (
@@ -230,7 +230,7 @@ class PseudoLabelTeacher:
         def show_progress(done: float) -> None:
             Progress.within_unit(done + DECODING_PROGRESS_SHARE * (1 - done), group.name)
 
-        return teach(footage, self._segmenter, earlier, show_progress)
+        return train_student(footage, self._segmenter, earlier, show_progress)
 
     def _write_student(self, group: SegmentGroup, result: "TrainingResult") -> str:
         """Writes a student, and any examples for the fallback model. Returns its name, or "" if there is none."""

@@ -11,7 +11,7 @@ from gwm.engine.run import Run
 from gwm.extras.adapt.plan import LearningPlan
 from gwm.extras.adapt.steps import Learned
 from gwm.formats import ownership
-from gwm.formats.model import QUICK_MARK, Model, fresh_segmenter
+from gwm.formats.model import FALLBACK_MARK, Model, fresh_segmenter
 from gwm.io import storage
 from gwm_model.extras.cameras.fallback_model import fit_head, num_steps
 from gwm_model.networks.residual_head import ResidualHead
@@ -31,6 +31,6 @@ def train_fallback_model(
     with Progress("quick model", unit="steps", total=num_steps(len(cameras))) as progress:
         fit_head(cast("ResidualHead", segmenter.head), cameras, progress.advance)
     ownership.write_bytes(
-        storage.join(plan.job.output.url, QUICK_MARK), b"gwm adapt learns a better model.\n"
+        storage.join(plan.job.output.url, FALLBACK_MARK), b"gwm adapt learns a better model.\n"
     )
     return Learned(model=Model.of(segmenter, "", ""))

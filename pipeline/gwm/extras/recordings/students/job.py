@@ -75,7 +75,7 @@ def trains_per_camera(config: SegmentConfig, inputs: JobInputs, model_url: str) 
     return not inputs.new_videos(None, LISTED_AHEAD)
 
 
-class Students:
+class StudentTraining:
     """Trains the students of one command."""
 
     def __init__(self, run: Run, config: SegmentConfig, inputs: JobInputs) -> None:
@@ -133,7 +133,7 @@ class Students:
         if (
             videos
             and job.output.record.frames_as_stills
-            and not cast("Model", job.model).is_compact
+            and cast("Model", job.model).capabilities.has_video_mode
             and config.fast_path is None
             and not config.needs_full_model
         ):

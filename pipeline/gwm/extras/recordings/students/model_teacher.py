@@ -99,9 +99,9 @@ class ModelTeacher:
 
     def load(self, device: str, num_threads: int) -> None:
         """Loads the model."""
-        from gwm.masks.inference import finder_of  # torch, which planning and decoding do without
+        from gwm.masks.inference import video_predictor_of  # torch, which planning and decoding do without
 
-        self._finder = finder_of(self._job, device, num_threads)
+        self._finder = video_predictor_of(self._job, device, num_threads)
 
     def train(self, group: SegmentGroup, frames: Sequence[CandidateFrame]) -> None:
         """Trains the student on the model's masks, and records the sections in which the two agree."""

@@ -1,6 +1,6 @@
 """Lets per-camera networks (*students*) segment chunks of video in the masks job.
 
-There is one predictor for students that were distilled from the job's model, one for *camera students*, which were
+There is one route for students that were distilled from the job's model, one for *camera students*, which were
 trained on motion pseudo-labels, and a router that assigns them to chunks. A student's *record* lists its frames.
 """
 
@@ -26,7 +26,7 @@ from gwm.extras.recordings.students.records import (
 )
 from gwm.extras.render.video_writer import small_size
 from gwm.extras.render.write_overlay import encode_part, part_url
-from gwm.formats.model import Model, is_quick
+from gwm.formats.model import Model, is_fallback
 from gwm.formats.rle import encode_edges
 from gwm.formats.side_files import STUDENTS, StudentRecord
 from gwm.io import storage
@@ -37,12 +37,13 @@ from gwm.masks.chunks import (
     MaskedChunk,
     Network,
     PredictedChunk,
-    Predictor,
+    Regions,
+    Route,
     VideoChunk,
     rows_of,
     watched_regions,
 )
-from gwm.masks.routing import ModelPredictor, Router
+from gwm.masks.routing import ModelRoute, Router
 from gwm.media.frames import channels_last
 from gwm.media.images import Mask
 from gwm.resume.units import InputVideo
@@ -57,7 +58,7 @@ DECODING_SHARE = 1 / 3
 
 
 @dataclass(frozen=True, slots=True)
-class _StudentPredictor:
+class _StudentRoute:
     """What both kinds of students share. Torch is imported late, because planning and decoding need none."""
 
     url: str
@@ -66,17 +67,14 @@ class _StudentPredictor:
 
     def load(self, job: Job[SegmentConfig], device: str, num_threads: int) -> Network:  # noqa: ARG002
         """Loads the student, and returns a function that predicts one chunk with it."""
-        from gwm.masks.inference import as_regions
-
         student = load_student(self.url, device)
-        if (
-            student.camera is not None
-        ):  # distilled ones stay unfused, to keep the rounding that existing outputs have
+        # Distilled students stay unfused, to keep the rounding that existing outputs have.
+        if student.camera is not None:
             student.network.fuse()
 
         def predict(unit: LoadedChunk) -> PredictedChunk:
             loaded = unit.loaded
-            regions = as_regions(student.predict(loaded.frames))
+            regions = Regions(object_probability=student.predict(loaded.frames))
             Progress.within_unit(1.0, unit.chunk.unit)
             frames = loaded.images if self.draws_overlay else None
             kept = LoadedImages(images=frames, sizes_px=loaded.sizes_px, errors=loaded.errors)
@@ -85,8 +83,8 @@ class _StudentPredictor:
         return predict
 
 
-class DistilledStudent(_StudentPredictor):
-    """The predictor of a student whose teacher was the job's model."""
+class DistilledStudent(_StudentRoute):
+    """The route of a student whose teacher was the job's model."""
 
     def frame_spec(self, job: Job[SegmentConfig], size_px: tuple[int, int]) -> FrameSpec:
         """Asks for frames that are somewhat smaller than the model's input."""
@@ -102,8 +100,8 @@ class DistilledStudent(_StudentPredictor):
         return postprocess_chunk(predicted, job.config, roi, is_refined=True)
 
 
-class CameraStudent(_StudentPredictor):
-    """The predictor of a student that was trained on a fixed camera's pseudo-labels."""
+class CameraStudent(_StudentRoute):
+    """The route of a student that was trained on a fixed camera's pseudo-labels."""
 
     def frame_spec(self, job: Job[SegmentConfig], size_px: tuple[int, int]) -> FrameSpec:  # noqa: ARG002
         """Asks for frames at the size of the small overlay video, so that drawing it needs no second decoding."""
@@ -189,17 +187,17 @@ class StudentRouter(Router):
     """Whether camera students draw the small overlay video along with the masks."""
 
     @cached_property
-    def default(self) -> Predictor:
-        """The model's predictor, with a warning if it is only a fallback model."""
-        return ModelPredictor((FALLBACK_MODEL_WARNING,) if is_quick(str(self.job.config.model)) else ())
+    def default(self) -> Route:
+        """The model's route, with a warning if it is only a fallback model."""
+        return ModelRoute((FALLBACK_MODEL_WARNING,) if is_fallback(str(self.job.config.model)) else ())
 
     @property
     def preloads_default(self) -> bool:
         """Whether the model is loaded at once. Camera students may take all chunks, so with them it is not."""
         return not uses_camera_students(self.job)
 
-    def route(self, video: InputVideo, chunks: Sequence[VideoChunk]) -> Sequence[Predictor] | None:
-        """Returns the predictor of each chunk, or None if the video must get its students first."""
+    def route(self, video: InputVideo, chunks: Sequence[VideoChunk]) -> Sequence[Route] | None:
+        """Returns the route of each chunk, or None if the video must get its students first."""
         if not self.job.config.fast_path:
             return super().route(video, chunks)
         num_frames = sum(len(chunk.frame_index) for chunk in chunks)
@@ -213,15 +211,15 @@ class StudentRouter(Router):
         for student, record in students:
             for start, stop in record.usable if record else ():
                 student_by_frame[start:stop] = student
-        predictors = []
+        routes = []
         for chunk in chunks:
             chunk_students = student_by_frame[chunk.start : chunk.start + len(chunk.frame_index)]
-            predictors.append(chunk_students[0] if all(chunk_students) else self.default)
-        return predictors
+            routes.append(chunk_students[0] if all(chunk_students) else self.default)
+        return routes
 
     def _students_with_records(
         self, records: Sequence[StudentRecord], video: str, num_frames: int
-    ) -> list[tuple[Predictor, StudentRecord | None]]:
+    ) -> list[tuple[Route, StudentRecord | None]]:
         """Returns the camera students that a video's `records` name, or else its distilled ones, each with its record.
 
         A distilled student that has yet to be trained has None for its record.

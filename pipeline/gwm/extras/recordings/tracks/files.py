@@ -189,7 +189,7 @@ def _deleting_if_damaged(url: str) -> Iterator[bytes]:
         raise UnitError(f"{url} was damaged; rerun the command to write it again") from error
 
 
-def merged(parts: Iterable[tuple[int, bytes]], size_px: Sequence[int]) -> dict[int, bytes]:
+def unite_by_track_id(parts: Iterable[tuple[int, bytes]], size_px: Sequence[int]) -> dict[int, bytes]:
     """Unites the run-length encoded masks that have the same track ID. Returns them by ascending ID, without ID 0."""
     parts_by_id = defaultdict[int, list[dict[str, Any]]](list)
     for track_id, rle in parts:

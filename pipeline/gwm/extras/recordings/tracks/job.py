@@ -115,7 +115,7 @@ def _untracked_videos(job: Job[SegmentConfig], sources: Iterable[Source]) -> lis
     return [video for video in in_order(if_untracked, videos_with_masks(job.output, sources)) if video]
 
 
-def with_tracking(
+def workload_with_tracking(
     masks: Workload, config: SegmentConfig, sources: Callable[[Dataset], Iterable[Source]]
 ) -> Workload:
     """Extends the workload of the missing masks: it is only small if few videos with masks still lack detections."""

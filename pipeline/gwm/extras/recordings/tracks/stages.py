@@ -24,8 +24,8 @@ from gwm.extras.recordings.tracks.files import (
     DetectionParameters,
     FrameDetections,
     VideoToTrack,
-    merged,
     read_detections,
+    unite_by_track_id,
     write_detections,
 )
 from gwm.extras.recordings.tracks.head_objects import ClassVotes, as_detections, head_objects, with_track_ids
@@ -350,7 +350,7 @@ def _objects_by_row(
             continue
         size_px = _frame_size(row)
         parts = zip(next(ids_by_frame), detections[row["frame_index"]].rles, strict=True)
-        rles = merged(parts, size_px)
+        rles = unite_by_track_id(parts, size_px)
         records = [ObjectRecord(rle=rle, size_px=size_px, id=track_id) for track_id, rle in rles.items()]
         objects.append(ObjectList(records))
     return objects

@@ -74,7 +74,7 @@ MAX_FOREGROUND_AREA = 0.6
 """Pseudo-labels that typically cover a larger fraction of the frame come from a wrong background."""
 
 
-def teach(
+def train_student(
     footage: Footage,
     segmenter: Segmenter,
     earlier: Student | None = None,

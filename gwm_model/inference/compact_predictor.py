@@ -34,7 +34,7 @@ BATCH_PIXELS = {"cpu": 2**18, "cuda": 2**24}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CompactFinder(Predictor):
+class CompactPredictor(Predictor):
     """Finds objects with a compact detector."""
 
     detector: CompactDetector
@@ -42,9 +42,9 @@ class CompactFinder(Predictor):
     """The detector's network; after `to`, a copy with fused layers on the device."""
 
     @staticmethod
-    def of(detector: CompactDetector, device: str = "cpu") -> "CompactFinder":
+    def of(detector: CompactDetector, device: str = "cpu") -> "CompactPredictor":
         """Prepares a detector for a device."""
-        return CompactFinder(detector=detector, network=detector.network).to(device)
+        return CompactPredictor(detector=detector, network=detector.network).to(device)
 
     def to(self, device: str) -> Self:
         """Returns a predictor with its own fused network on a device."""
