@@ -1,8 +1,8 @@
 """The per-camera network, or *student*: a small U-Net that segments the frames of one static camera.
 
 It sees a frame and its difference from the background of the same view (`views.py`). It therefore needs few training
-frames, and also finds kinds of objects that they do not show. It is trained on motion pseudo-labels (`pseudo_label_training.py`), or
-distilled from a given model (`distillation.py`).
+frames, and also finds kinds of objects that they do not show. It is trained on motion pseudo-labels
+(`pseudo_label_training.py`), or distilled from a given model (`distillation.py`).
 """
 
 import math

@@ -1,7 +1,7 @@
 """What the two trainings of a per-camera network (the *student*) share.
 
-Its *teacher* is the motion pseudo-labeller (`pseudo_label_training.py`) or a given model (`distillation.py`). Frames are named by
-their index in a sample of the camera's video, and that video is divided into consecutive *sections*.
+Its *teacher* is the motion pseudo-labeller (`pseudo_label_training.py`) or a given model (`distillation.py`). Frames
+are named by their index in a sample of the camera's video, and that video is divided into consecutive *sections*.
 
 1. Frames are grouped into views, each with its background. A moving camera has none.
 2. The teacher labels frames that are as different as possible, and the student is trained on crops of them.

@@ -1,7 +1,7 @@
 """Finds events: the spans of time in which a video's masks, or the objects of its instance head, are not empty.
 
-`collect_activity` collects one video's candidates. `find_events` joins them across consecutive files, and drops short ones.
-The report stores the fields of `Event` and `Activity` as JSON, so their names must not change.
+`collect_activity` collects one video's candidates. `find_events` joins them across consecutive files, and drops
+short ones. The report stores the fields of `Event` and `Activity` as JSON, so their names must not change.
 """
 
 import math

@@ -28,7 +28,7 @@ def train_fallback_model(
         torch.default_generator.manual_seed(0)
         segmenter = fresh_segmenter(plan.job.config.segmenter).eval()
     cameras = [load(storage.read_bytes(url)) for url in example_files]
-    with Progress("quick model", unit="steps", total=num_steps(len(cameras))) as progress:
+    with Progress("fallback model", unit="steps", total=num_steps(len(cameras))) as progress:
         fit_head(cast("ResidualHead", segmenter.head), cameras, progress.advance)
     ownership.write_bytes(
         storage.join(plan.job.output.url, FALLBACK_MARK), b"gwm adapt learns a better model.\n"
