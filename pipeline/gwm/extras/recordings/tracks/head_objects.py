@@ -12,6 +12,7 @@ from itertools import chain
 import numpy as np
 import pyarrow as pa
 
+from gwm.extras.recordings.tracks.class_changes import ClassRun, majority_class, split_at_class_changes
 from gwm.extras.render.mask_runs import MaskRuns
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import mask_rows
@@ -19,6 +20,7 @@ from gwm.formats.objects import NO_TRACK, ObjectList, ObjectRecord, with_objects
 from gwm_model.detector.objects import Box
 from gwm_model.extras.tracks.appearance import appearance_descriptors
 from gwm_model.extras.tracks.detection import DETECTION
+from gwm_model.extras.tracks.window import LinkSettings
 
 UNTRACKED_OBJECTS_KEY = b"untracked_objects"
 """The key of the shard's metadata under which earlier versions kept the objects without a track, as JSON."""
@@ -85,40 +87,58 @@ def with_track_ids(table: pa.Table, ids_by_frame: Iterator[list[int]], output: D
     return table.replace_schema_metadata(metadata)
 
 
-class ClassVotes:
-    """Gives each track of a video the class that it has in most frames. In a tie, the more confident frames win."""
+class TrackClasses:
+    """Ends each track of a video where its class changes for good, and gives each the class of most of its frames."""
 
     def __init__(self) -> None:
-        self._votes = defaultdict[int, dict[str, tuple[int, float]]](dict)
-        """By track and class, the number of frames and the sum of their confidences."""
+        self._runs = defaultdict[int, list[ClassRun]](list)
+        """By the ID that linking has given to a track."""
         self._ids_by_shard: list[pa.Array] = []
+        self._num_frames = 0
+        self._classes: dict[int | None, str] = {}
+        """By the final ID of a track."""
 
-    def count(self, table: pa.Table, ids_by_frame: Iterator[list[int]]) -> None:
-        """Counts the votes of the video's next shard, and takes that shard's track IDs from `ids_by_frame`."""
+    def add_shard(self, table: pa.Table, ids_by_frame: Iterator[list[int]]) -> None:
+        """Notes the classes in the video's next shard, and takes that shard's track IDs from `ids_by_frame`."""
         frames = head_objects(table).values()
         shard_ids = [next(ids_by_frame) for _ in frames]
         self._ids_by_shard.append(pa.array(shard_ids, pa.list_(pa.int32())))
-        for record, track_id in zip(chain(*frames), chain(*shard_ids), strict=True):
-            if record.category and track_id != NO_TRACK:
-                votes = self._votes[track_id]
-                num_frames, confidence = votes.get(record.category.name, (0, 0.0))
-                votes[record.category.name] = num_frames + 1, confidence + (record.confidence or 0.0)
+        for records, ids in zip(frames, shard_ids, strict=True):
+            for record, track_id in zip(records, ids, strict=True):
+                if record.category and track_id != NO_TRACK:
+                    self._add_detection(track_id, record.category.name, record.confidence or 0.0)
+            self._num_frames += 1
 
-    def replay_ids(self) -> Iterator[list[int]]:
-        """Yields again, frame by frame, all the track IDs that `count` has taken."""
-        for shard_ids in self._ids_by_shard:
-            yield from shard_ids.to_pylist()
+    def _add_detection(self, track_id: int, name: str, confidence: float) -> None:
+        runs = self._runs[track_id]
+        if runs and runs[-1].name == name:
+            last = runs[-1]
+            runs[-1] = last._replace(num_frames=last.num_frames + 1, confidence=last.confidence + confidence)
+        else:
+            runs.append(ClassRun(name, self._num_frames, 1, confidence))
+
+    def final_ids(self, settings: LinkSettings) -> Iterator[list[int]]:
+        """Splits the tracks of all shards, and yields each frame's IDs. These count in the order of appearance."""
+        parts = {
+            (part[0].first_frame, linked_id): majority_class(part)
+            for linked_id, runs in self._runs.items()
+            for part in split_at_class_changes(runs, settings)
+        }
+        new_ids = {start: number for number, start in enumerate(sorted(parts), 1)}
+        self._classes = {new_ids[start]: name for start, name in parts.items()}
+        current_ids = {NO_TRACK: NO_TRACK}
+        frames = chain.from_iterable(shard_ids.to_pylist() for shard_ids in self._ids_by_shard)
+        for frame, linked_ids in enumerate(frames):
+            for linked_id in linked_ids:
+                if (frame, linked_id) in new_ids:
+                    current_ids[linked_id] = new_ids[frame, linked_id]
+            yield [current_ids[linked_id] for linked_id in linked_ids]
 
     def with_track_classes(self, table: pa.Table, output: Dataset) -> pa.Table:
-        """Adds the results of the vote to a shard that has its track IDs."""
+        """Adds the classes of the tracks to a shard that has its `final_ids`."""
         frames: list[ObjectList | None] = []
         for row in mask_rows(table):
             objects = row.objects
-            records = [record._replace(track_class=self._majority_class(record.id)) for record in objects]
+            records = [record._replace(track_class=self._classes.get(record.id)) for record in objects]
             frames.append(replace(objects, records=records) if row.separates_objects else None)
         return with_objects(table, frames, output)
-
-    def _majority_class(self, track_id: int | None) -> str | None:
-        """Returns the class with the most votes, or None for an object without a track."""
-        votes = self._votes.get(track_id or NO_TRACK, {})
-        return max(votes, key=votes.__getitem__, default=None)

@@ -28,7 +28,12 @@ from gwm.extras.recordings.tracks.files import (
     unite_by_track_id,
     write_detections,
 )
-from gwm.extras.recordings.tracks.head_objects import ClassVotes, as_detections, head_objects, with_track_ids
+from gwm.extras.recordings.tracks.head_objects import (
+    TrackClasses,
+    as_detections,
+    head_objects,
+    with_track_ids,
+)
 from gwm.extras.recordings.videos import VideoMasks, by_first_frame
 from gwm.extras.render.mask_runs import MaskRuns
 from gwm.formats import ownership
@@ -42,6 +47,7 @@ from gwm.media.video import probe
 from gwm.resume.units import Timed
 from gwm_model.extras.tracks.detection import DETECTION, detect, working_size
 from gwm_model.extras.tracks.singles import Survey, survey_masks
+from gwm_model.extras.tracks.window import LinkSettings
 from gwm_model.images import downscaled_size
 
 SURVEYED_FRAMES = 768
@@ -272,13 +278,18 @@ class TrackObjects(_TrackingStage[VideoToTrack]):
 
     def _work(self, unit: VideoToTrack) -> Iterator[TrackingUpdate]:
         masks = VideoMasks(self._output, unit.entries, self._limits, self._config.images)
-        ids_by_frame = self._link(unit, masks)
-        votes = ClassVotes()
+        settings = LinkSettings(
+            step_s=masks.clock.step_s,
+            has_whole_objects=self._output.record.frames_as_stills,
+            **asdict(self._config.tracks),
+        )
+        ids_by_frame = self._link(unit, masks, settings)
+        classes = TrackClasses()
         if self._output.record.classes:  # a track's last frame has a vote before its first is written
             for entry in masks.entries:
-                votes.count(self._output.read_shard(entry.unit), ids_by_frame)
+                classes.add_shard(self._output.read_shard(entry.unit), ids_by_frame)
                 yield TrackingUpdate()
-            ids_by_frame = votes.replay_ids()
+            ids_by_frame = classes.final_ids(settings)
         self._mark_unfinished(unit, masks.entries)
         written = []
         for entry in masks.entries:
@@ -290,15 +301,14 @@ class TrackObjects(_TrackingStage[VideoToTrack]):
             else:
                 table = with_objects(table, _objects_by_row(table, detections, ids_by_frame), self._output)
             if self._output.record.classes:
-                table = votes.with_track_classes(table, self._output)
+                table = classes.with_track_classes(table, self._output)
             written.append(self._rewrite_shard(entry, table))
             yield TrackingUpdate(entry=written[-1], count=entry.num_rows)
         ownership.write_bytes(replace(unit, entries=written).done_url(self._config.tracks), b"\n")
 
-    def _link(self, video: VideoToTrack, masks: VideoMasks) -> Iterator[list[int]]:
+    def _link(self, video: VideoToTrack, masks: VideoMasks, settings: LinkSettings) -> Iterator[list[int]]:
         """Returns a lazy iterator over the track IDs of each frame's detections."""
         from gwm_model.extras.tracks.linking import link  # scipy is slow to import
-        from gwm_model.extras.tracks.window import LinkSettings
 
         def timed_detections() -> Iterator[tuple[float, np.ndarray]]:
             for rows, entry in zip(masks.rows([]), masks.entries, strict=True):
@@ -306,11 +316,6 @@ class TrackObjects(_TrackingStage[VideoToTrack]):
                 for row in rows:
                     yield row["time_s"], by_frame[row["frame_index"]].detections
 
-        settings = LinkSettings(
-            step_s=masks.clock.step_s,
-            has_whole_objects=self._output.record.frames_as_stills,
-            **asdict(self._config.tracks),
-        )
         return link(timed_detections(), settings)
 
     def _mark_unfinished(self, video: VideoToTrack, entries: Sequence[ShardEntry]) -> None:
