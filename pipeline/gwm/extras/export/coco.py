@@ -20,7 +20,7 @@ from gwm.formats.masks import MaskRow
 from gwm.formats.objects import NO_TRACK, ObjectRecord
 
 CATEGORY = {"id": 1, "name": "object", "supercategory": "object"}
-"""The category of objects without a class. Other categories have its `supercategory` too."""
+"""The keys of a category, in their order. Each class has its own `id` and `name`, and this `supercategory`."""
 
 Segmentation = dict[str, Any] | list[list[float]]
 """A mask in COCO's notation: run lengths, or polygons."""
@@ -42,14 +42,15 @@ def write_coco(config: ExportConfig) -> Counter[str]:
     at 1, in the order of the shards' names. Frames of folders are named by their files, or by their numbers if the
     folder cannot be found.
     """
-    for category in export_classes(config):
+    classes = export_classes(config)
+    for category in classes:
         if category.id == 0:
             say(
                 f"gwm: the class {printable(category.name)} has the number 0, as in the examples, which Datumaro "
                 "takes for no class: for Datumaro and CVAT, export format=cvat."
             )
     counts: Counter[str] = Counter()
-    convert = partial(_encoded_annotations, polygons=config.polygons)
+    convert = partial(_encoded_annotations, single_class_id=classes[0].id, polygons=config.polygons)
     with _open_annotation_file(config, "images") as (images, annotations):
         for row, name, image_annotations in converted_images(config, file_names(config), counts, convert):
             image_id = images.add(_image_entry(row, name))
@@ -66,7 +67,9 @@ def write_youtube_vis(config: ExportConfig) -> Counter[str]:
     """
     counts: Counter[str] = Counter()
     convert = partial(_tracks_in_frame, polygons=config.polygons)
-    class_ids: dict[str | None, int] = {category.name: category.id for category in export_classes(config)}
+    classes = export_classes(config)
+    class_ids: dict[str | None, int] = {category.name: category.id for category in classes}
+    class_ids[None] = classes[0].id  # the tracks of a model with a single class name none
     frames = converted_images(config, file_names(config), counts, convert, sort_by_source=True)
     with _open_annotation_file(config, "videos") as (videos, annotations):
         for _, video_frames in groupby(frames, lambda frame: frame[0].source):
@@ -135,15 +138,20 @@ def _image_entry(row: MaskRow, name: str) -> dict[str, Any]:
     return entry
 
 
-def _encoded_annotations(row: MaskRow, *, polygons: bool) -> list[bytes]:
+def _encoded_annotations(row: MaskRow, *, single_class_id: int, polygons: bool) -> list[bytes]:
     """Returns the encoded COCO annotation of each object of an image, still without `id` and `image_id`."""
-    return [_encode_members(_annotation(row, record, polygons=polygons)) for record in find_objects(row)]
+    annotations = (
+        _annotation(row, record, single_class_id, polygons=polygons) for record in find_objects(row)
+    )
+    return [*map(_encode_members, annotations)]
 
 
-def _annotation(row: MaskRow, record: ObjectRecord, *, polygons: bool) -> dict[str, Any]:
+def _annotation(
+    row: MaskRow, record: ObjectRecord, single_class_id: int, *, polygons: bool
+) -> dict[str, Any]:
     """Returns one object's COCO annotation. Its score is its confidence, or else the quality of the image's mask."""
     annotation = {
-        "category_id": record.category.id if record.category else CATEGORY["id"],
+        "category_id": record.category.id if record.category else single_class_id,
         "segmentation": _segmentation(record, polygons=polygons),
         "area": record.area_px,
         "bbox": _bbox(record),
@@ -200,7 +208,7 @@ def _track_annotations(
         frames = [tracks.get(track_id) for tracks in tracks_by_frame]
         first_visible = next(frame for frame in frames if frame)
         yield {
-            "category_id": class_ids.get(first_visible.class_name, CATEGORY["id"]),
+            "category_id": class_ids[first_visible.class_name],
             "iscrowd": 0,
             "segmentations": [frame.segmentation if frame else None for frame in frames],
             "bboxes": [frame.bbox if frame else None for frame in frames],

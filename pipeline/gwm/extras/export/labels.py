@@ -164,9 +164,10 @@ def _flatten_path(path: str, manifest: Manifest) -> str:
 
 def _yolo_label_file(row: MaskRow, class_indices: Mapping[str, int], *, polygons: bool) -> str:
     """Returns the text of an image's label file: a line for each object, with its class index and coordinates."""
+    single_index = next(iter(class_indices.values()))
     lines = []
     for record in find_objects(row):
-        class_index = class_indices[record.category.name] if record.category else 0
+        class_index = class_indices[record.category.name] if record.category else single_index
         lines.append(f"{class_index} {_yolo_coordinates(row, record, polygons=polygons)}\n")
     return "".join(lines)
 

@@ -105,8 +105,13 @@ def single_class_name(config: ExportConfig) -> str:
 
 
 def export_classes(config: ExportConfig, single_class_id: int = 1) -> Sequence[Category]:
-    """Returns the classes that the model tells apart, or else one class with the ID that the format asks for."""
-    return mask_dataset(config).record.classes or [Category(single_class_id, single_class_name(config))]
+    """Returns the classes that the model tells apart, or else its single class.
+
+    That keeps its number if it was chosen among several, and else has the one that the format asks for.
+    """
+    record = mask_dataset(config).record
+    class_id = int(record.text("class_id") or single_class_id)
+    return record.classes or [Category(class_id, single_class_name(config))]
 
 
 def original_inputs(config: ExportConfig) -> Inputs:
