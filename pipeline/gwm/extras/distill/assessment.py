@@ -1,7 +1,7 @@
 """Calibrates the trained detector on held-out images, and compares it there with its teacher, on a worker."""
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import cycle, islice
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -12,21 +12,26 @@ from gwm.common.console import Progress
 from gwm.common.torch_setup import set_up_torch
 from gwm.config import SegmentConfig
 from gwm.engine.stage import Stage
+from gwm.extras.distill.classes import scores_by_class
 from gwm.extras.distill.differences import Difference, largest_differences
 from gwm.extras.distill.plan import DistillPlan
 from gwm.extras.distill.teacher import LabelledSample
 from gwm.extras.distill.training import INTERIM, TRAINED, left_out_examples
 from gwm.extras.distill.training_set import instances_of
+from gwm.extras.evaluate.objects.scores import ComparedImage
+from gwm.formats.label_files.labelme import IGNORE_LABEL
 from gwm.formats.masks import MaskRow
 from gwm.formats.model import Model, open_predictor
 from gwm.formats.validation import read_validation
 from gwm_model.config import MIN_CONFIDENCE
 from gwm_model.detector.calibration import MIN_THRESHOLD, count_error_at
 from gwm_model.detector.compact.calibration import choose_threshold, with_scenes
-from gwm_model.detector.compact.labels import boxes_of, split_at
+from gwm_model.detector.compact.labels import WITH_EXAMPLES, boxes_of, pseudo_labelled, split_at
 from gwm_model.detector.compact.model import CompactDetector
+from gwm_model.detector.compact.naming import fit_class_probe
 from gwm_model.detector.interface import DecodingRequest
-from gwm_model.detector.metrics import ImageComparison, ap50
+from gwm_model.detector.labels.image import UNKNOWN_CLASS
+from gwm_model.detector.metrics import ImageComparison, ap50, match_boxes
 from gwm_model.images import anchor_positions
 from gwm_model.inference.compact_predictor import CompactPredictor
 
@@ -45,7 +50,7 @@ class Assessment:
 
     detector: CompactDetector
     figures: dict[str, Any]
-    """The summary's `seconds_per_image`, and `agreement` and `left_out_examples` if there are such images."""
+    """The summary's `seconds_per_image`, and `agreement`, `left_out_examples` and `training_examples` if it has any."""
     differences: Sequence[Difference]
     """The held-out images on which the two differ most."""
 
@@ -53,6 +58,8 @@ class Assessment:
 class _Seen(NamedTuple):
     comparison: ImageComparison
     embedding: np.ndarray
+    found_classes: Sequence[str]
+    """The class of each found object; empty if the detector has no classes."""
 
 
 class Assess(Stage[LabelledSample, Assessment]):
@@ -73,10 +80,12 @@ class Assess(Stage[LabelledSample, Assessment]):
 
     def work(self, unit: LabelledSample) -> Iterator[Assessment]:
         """Yields the assessment of the detector that was trained on this sample."""
-        held_out = sorted(unit.held_out)
-        trained_on = sorted(unit.titles.keys() - held_out)
+        labelled = {row.source for row in unit.rows()}  # an image on which the teacher has failed has no row
+        held_out = sorted(unit.held_out & labelled)
+        trained_on = sorted((unit.titles.keys() - unit.held_out) & labelled)
+        examples = [name for name in unit.examples if name in labelled]
         positions = anchor_positions(len(trained_on), MAX_SCENES)
-        scenes = [*unit.examples, *(trained_on[position] for position in positions)]
+        scenes = [*examples, *(trained_on[position] for position in positions)]
         trained = Model.open(self._trained_url)
         seen = self._see(trained, unit, [*held_out, *scenes])
         compared = {name: seen[name].comparison for name in held_out}
@@ -87,10 +96,17 @@ class Assess(Stage[LabelledSample, Assessment]):
             [seen[name].embedding for name in held_out],
         )
         figures: dict[str, Any] = {"seconds_per_image": self._speeds(detector, unit, held_out or scenes)}
-        if any(image.num_true for image in compared.values()):
-            figures["agreement"] = {"images": len(compared), **_scores([*compared.values()], threshold)}
-        if left_out := left_out_examples(unit):
-            figures["left_out_examples"] = self._left_out_scores(unit, left_out)
+        class_names = [category.name for category in detector.classes]
+        for key, names in (("agreement", held_out), ("training_examples", examples)):
+            images = {name: seen[name] for name in names}
+            if any(image.comparison.num_true for image in images.values()):
+                figures[key] = {
+                    **_sizes(images.values()),
+                    **_scores(images.values(), threshold),
+                    **self._class_figures(unit, images, class_names, threshold),
+                }
+        if left_out := [name for name in left_out_examples(unit) if name in labelled]:
+            figures["left_out_examples"] = self._left_out_scores(unit, left_out, class_names)
         differences = [
             *islice(largest_differences(unit, compared, threshold), self._config.report.num_samples)
         ]
@@ -107,21 +123,25 @@ class Assess(Stage[LabelledSample, Assessment]):
             lowest = 0 if row.source in scored else MIN_THRESHOLD
             found = output.decode(DecodingRequest(size_px=row.size_px, min_confidence=lowest))
             seen[row.source] = _Seen(
-                ImageComparison.of_boxes(row.size_px, *_labels(sample, row), found), output.embedding
+                ImageComparison.of_boxes(row.size_px, *_labels(sample, row), found),
+                output.embedding,
+                [instance.category.name for instance in found if instance.category],
             )
             Progress.within_unit(len(seen) / len(wanted))
         return seen
 
-    def _left_out_scores(self, sample: LabelledSample, left_out: Sequence[str]) -> dict[str, Any]:
+    def _left_out_scores(
+        self, sample: LabelledSample, left_out: Sequence[str], class_names: Sequence[str]
+    ) -> dict[str, Any]:
         """Scores the interim detector on the examples that it has not seen, beside the teacher's head without them."""
         held_out = sorted(sample.held_out)
         seen = self._see(Model.open(self._interim_url), sample, [*held_out, *sample.examples])
         threshold = _threshold(sample, {name: seen[name] for name in seen if name not in left_out})
-        images = [seen[name].comparison for name in left_out]
+        images = {name: seen[name] for name in left_out}
         scores = {
-            "images": len(images),
-            "true_objects": sum(image.num_true for image in images),
-            "detector": _scores(images, threshold),
+            **_sizes(images.values()),
+            "detector": _scores(images.values(), threshold),
+            **self._class_figures(sample, images, class_names, threshold),
         }
         of_fit = read_validation(self._teacher.url).get("examples", {})
         if of_fit.get("last_fold_ap50") is not None:  # earlier versions did not record it
@@ -129,6 +149,38 @@ class Assess(Stage[LabelledSample, Assessment]):
                 name: round(of_fit[f"last_fold_{name}"], 4) for name in ("ap50", "count_error")
             }
         return scores
+
+    def _class_figures(
+        self, sample: LabelledSample, seen: Mapping[str, _Seen], class_names: Sequence[str], threshold: float
+    ) -> dict[str, Any]:
+        """Returns the `classes` of the scores on some examples, or on held-out images; nothing without classes."""
+        if not class_names:
+            return {}
+        if seen.keys() <= sample.examples.keys():
+            true_classes = {name: sample.examples[name].categories for name in seen}
+        else:
+            true_classes = self._name_teachers_objects(sample, seen, class_names)
+        images = [_with_classes(seen[name], true_classes[name], threshold) for name in seen]
+        return {"classes": scores_by_class(images, class_names)}
+
+    def _name_teachers_objects(
+        self, sample: LabelledSample, names: Collection[str], class_names: Sequence[str]
+    ) -> dict[str, Sequence[str]]:
+        """Returns the classes that the training's probe gives to each image's labels, or IGNORE_LABEL if it doubts."""
+        if (backbone := self._teacher.segmenter(self._device).backbone) is None:
+            raise ValueError("a teacher that was fitted to boxes has a backbone")
+        probe = fit_class_probe(backbone, [*sample.examples.values()], class_names)
+        name_by_index = {UNKNOWN_CLASS: IGNORE_LABEL, **dict(enumerate(class_names))}
+        classes: dict[str, Sequence[str]] = {}
+        for row in (row for row in sample.rows() if row.source in names):
+            labels, _ = split_at(instances_of(row), MIN_CONFIDENCE)
+            image = pseudo_labelled(sample.image(row.source), labels, WITH_EXAMPLES)
+            class_indices = probe.classify(backbone, image).classes.tolist()
+            by_box = dict(
+                zip(map(tuple, image.boxes.tolist()), class_indices, strict=True)
+            )  # in another order
+            classes[row.source] = [name_by_index[by_box[tuple(label.box)]] for label in labels]
+        return classes
 
     def _speeds(
         self, detector: CompactDetector, sample: LabelledSample, names: Sequence[str]
@@ -167,14 +219,37 @@ def _labels(sample: LabelledSample, row: MaskRow) -> tuple[np.ndarray, np.ndarra
 
 
 def _threshold(sample: LabelledSample, seen: Mapping[str, _Seen]) -> float:
-    pseudo_labelled = [seen[name].comparison for name in sample.held_out]
-    if sum(image.num_true for image in pseudo_labelled) < MIN_CALIBRATION_OBJECTS:
-        pseudo_labelled = [seen[name].comparison for name in seen if name in sample.titles]
-    return choose_threshold(
-        pseudo_labelled, [seen[name].comparison for name in seen if name in sample.examples]
-    )
+    of_teacher = [seen[name].comparison for name in sample.held_out if name in seen]
+    if sum(image.num_true for image in of_teacher) < MIN_CALIBRATION_OBJECTS:
+        of_teacher = [seen[name].comparison for name in seen if name in sample.titles]
+    return choose_threshold(of_teacher, [seen[name].comparison for name in seen if name in sample.examples])
 
 
-def _scores(images: Sequence[ImageComparison], threshold: float) -> dict[str, float]:
-    error = count_error_at(images, threshold)
-    return {"ap50": round(ap50(images), 4), "count_error": round(error, 4)}
+def _sizes(seen: Collection[_Seen]) -> dict[str, int]:
+    return {"images": len(seen), "true_objects": sum(image.comparison.num_true for image in seen)}
+
+
+def _scores(seen: Collection[_Seen], threshold: float) -> dict[str, float]:
+    images = [image.comparison for image in seen]
+    matches = [match for image in images for match in match_boxes(image) if match.true_index is not None]
+    num_matched = sum(match.score >= threshold for match in matches)
+    return {
+        "ap50": round(ap50(images), 4),
+        "count_error": round(count_error_at(images, threshold), 4),
+        "recall": round(num_matched / max(1, sum(image.num_true for image in images)), 4),
+    }
+
+
+def _with_classes(seen: _Seen, true_classes: Sequence[str], threshold: float) -> ComparedImage:
+    """Returns an image as `gwm evaluate` scores it by class, with the threshold as the default confidence."""
+    image = seen.comparison
+    of_ignored = [IGNORE_LABEL] * (len(image.true) - len(true_classes))
+    true = [
+        label | {"class": name, "iscrowd": int(name == IGNORE_LABEL)}
+        for label, name in zip(image.true, [*true_classes, *of_ignored], strict=True)
+    ]
+    found = [
+        each | {"class": name, "score": each["score"] / threshold * MIN_CONFIDENCE}
+        for each, name in zip(image.found, seen.found_classes, strict=True)
+    ]
+    return ComparedImage(url="", size_px=image.size_px, true=true, found=found, has_confidences=True)

@@ -3,7 +3,8 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from gwm.common.console import counted
+from gwm.common.console import counted, printable
+from gwm.extras.distill.classes import EVIDENCE, MIN_OBJECTS, class_warning
 from gwm.extras.distill.differences import Difference
 from gwm.formats import ownership
 from gwm.formats.validation import FEW_OBJECTS
@@ -18,8 +19,12 @@ SCORED_ON = {"validation": "validation image", "left_out_examples": "left-out ex
 """The summary's scores against true boxes, the more reliable first."""
 CLEAR_LOSS = {"validation": 0.04, "left_out_examples": 0.15}
 """The loss of AP50 beyond which the teacher is clearly better. Left-out examples are few, and are scored early."""
+GROSS_LOSS = 0.5
+"""So large a loss of AP50 is clear even on a few left-out objects."""
 MIN_AGREEMENT = 0.5
-"""Without true boxes, a detector has failed if its AP50 against the teacher's labels is lower than this."""
+"""Without enough true boxes, a detector has failed if its AP50 against the teacher's labels is lower than this."""
+FAILED_SCORE = 0.2
+"""A detector has failed if its AP50 or its recall is lower than this, however its teacher does."""
 
 
 def _best_evidence(summary: Summary) -> str | None:
@@ -47,20 +52,66 @@ def comparison_in_words(summary: Summary) -> str:
 def keep_teacher_warning(summary: Summary) -> str:
     """Returns the advice to keep the teacher if the detector is clearly worse, and otherwise an empty string."""
     advice = f"keep the teacher, model={summary['teacher']}, or distill anew with more labelled images in examples=."
-    if key := _best_evidence(summary):
-        teacher, detector = (summary[key][role]["ap50"] for role in ROLES)
-        is_evidence = key == "validation" or summary[key]["true_objects"] >= FEW_OBJECTS
-        if is_evidence and teacher - detector > CLEAR_LOSS[key]:
-            return (
-                f"The detector is clearly worse than its teacher, with AP50 {100 * detector:.0f} against "
-                f"{100 * teacher:.0f} on the {SCORED_ON[key]}s: {advice}"
-            )
-    elif "agreement" in summary and summary["agreement"]["ap50"] < MIN_AGREEMENT:
+    fault = _fault_beside_teacher(summary)
+    return f"{fault} {advice}" if fault else ""
+
+
+def _fault_beside_teacher(summary: Summary) -> str:
+    """Returns the start of the advice to keep the teacher. Few objects can condemn a detector, but not clear it."""
+    if loss := _clear_loss(summary, "validation"):
+        return loss
+    if _is_enough(summary, "validation"):
+        return ""
+    if loss := _clear_loss(summary, "left_out_examples"):
+        return loss
+    if _has_failed(summary.get("training_examples", {})):
+        return "The detector has not learned even its examples:"
+    if _is_enough(summary, "left_out_examples") or "agreement" not in summary:
+        return ""
+    if summary["agreement"]["ap50"] < MIN_AGREEMENT or _has_failed(summary["agreement"]):
         return (
             "The detector finds other objects than its teacher in held-out images. Unless the report or validation= "
-            f"shows that it is right, {advice}"
+            "shows that it is right,"
         )
     return ""
+
+
+def _is_enough(summary: Summary, key: str) -> bool:
+    """Whether both models were scored on these images, and on enough objects to clear the detector."""
+    return "teacher" in summary.get(key, {}) and summary[key]["true_objects"] >= FEW_OBJECTS
+
+
+def _clear_loss(summary: Summary, key: str) -> str:
+    """Says that the detector is clearly worse than its teacher on these images, or returns an empty string."""
+    if "teacher" not in summary.get(key, {}):
+        return ""
+    teacher, detector = (summary[key][role]["ap50"] for role in ROLES)
+    if key == "validation" or _is_enough(summary, key):
+        is_clear = teacher - detector > CLEAR_LOSS[key]
+    else:
+        is_clear = teacher - detector > GROSS_LOSS and summary[key]["true_objects"] >= MIN_OBJECTS
+    if not is_clear:
+        return ""
+    return (
+        f"The detector is clearly worse than its teacher, with AP50 {100 * detector:.0f} against "
+        f"{100 * teacher:.0f} on the {SCORED_ON[key]}s:"
+    )
+
+
+def _has_failed(scores: Mapping[str, Any]) -> bool:
+    """Whether the AP50 or the recall is that of a failed detector. Records of earlier versions may lack them."""
+    return any(scores[name] < FAILED_SCORE for name in ("ap50", "recall") if name in scores)
+
+
+def failure_warning(summary: Summary) -> str:
+    """Returns a warning if the detector fails on true boxes, although its teacher is not clearly better."""
+    key = next((key for key in SCORED_ON if summary.get(key, {}).get("true_objects", 0) >= FEW_OBJECTS), None)
+    if key is None or _fault_beside_teacher(summary) or not _has_failed(scores := summary[key]["detector"]):
+        return ""
+    return (
+        f"The detector misses or misplaces most objects of the {SCORED_ON[key]}s, where it has AP50 "
+        f"{100 * scores['ap50']:.0f}: distill anew with more labelled images in examples=."
+    )
 
 
 def _picture_url(output: str, number: int, role: str) -> str:
@@ -87,7 +138,7 @@ def write_distillation_report(output: str, inputs: str, summary: Summary) -> Non
         title="The compact detector and its teacher",
         lead=summary["comparison"],
         warning=summary.get("warning", ""),
-        blocks=[_table(summary), _differences(output, summary)],
+        blocks=[_table(summary), *_class_table(summary), _differences(output, summary)],
         facts=facts,
         losses=read_losses(output),
     )
@@ -107,6 +158,26 @@ def _table(summary: Summary) -> Block:
     if "left_out_examples" in summary:
         text += " Both were scored on the left-out examples early in their training, and learned them later."
     return Block(title="Speed and quality", text=text.strip(), header=["", *ROLES], rows=rows)
+
+
+def _class_table(summary: Summary) -> list[Block]:
+    """Returns the section with the scores of each class, if there are any."""
+    rows = []
+    for name in summary["class_names"]:
+        for key, images in EVIDENCE.items():
+            if scores := summary.get(key, {}).get("classes", {}).get(name):
+                taken_for = ", ".join(f"{other} ({count})" for other, count in scores["taken_for"].items())
+                found = f"{scores['matched_objects']:,} of {scores['true_objects']:,}"
+                rows.append(
+                    [printable(name), images, f"{100 * scores['ap50']:.1f}", found, printable(taken_for)]
+                )
+    if not rows:
+        return []
+    text = class_warning(summary)
+    if summary.get("agreement", {}).get("classes"):
+        text += " In held-out images, the teacher's objects and a linear probe's classes stand for the truth."
+    header = ["class", "in", "box AP50", "found", "taken for"]
+    return [Block(title="Classes", text=text.strip(), header=header, rows=rows)]
 
 
 def _differences(output: str, summary: Summary) -> Block:

@@ -1,17 +1,14 @@
 """Chooses the images and frames that the teacher labels, and copies them into one folder of JPEG files."""
 
-import heapq
 import math
 import posixpath
 import random
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from itertools import groupby
+from itertools import islice
 from typing import NamedTuple
 
-import numpy as np
-
-from gwm.common.console import printable, without_secrets
+from gwm.common.console import Progress, printable, say, without_secrets
 from gwm.common.errors import UnitError
 from gwm.config import DistillConfig, FrameSelection
 from gwm.engine.planning import check_size
@@ -26,10 +23,17 @@ from gwm.masks.load_chunk import load_stills
 from gwm.media.frames import FrameList, all_frames, channels_last, closing_video
 from gwm.media.video import probe
 from gwm.roi import RegionsOfInterest
-from gwm_model.detector.compact.augmentation import PADDING
-from gwm_model.images import Image, anchor_positions, as_pixels, downscaled_size, encode_image, resize_map
+from gwm_model.detector.compact.familiarity import grey_outside
+from gwm_model.images import Image, anchor_positions, as_pixels, downscaled_size, encode_image
 from gwm_model.stills import Downscaler
 
+MAX_LISTED = 1_000_000
+"""The sample is drawn from the first so many inputs, whose listing takes a minute or two in a bucket."""
+LISTED_AT_ONCE = 1_000
+CANDIDATES_PER_PLACE = 64
+"""So many random inputs are kept for each place of the sample. They stand for the sizes of the folders."""
+SMALL_FOLDERS_SHARE = 1 / 4
+"""Up to this share of the places goes to folders that are too small to get one by their size."""
 ARCHIVES_OPENED = 32
 MAX_VIDEO_WEIGHT = 40
 """A video's frames are alike, so in training they together count for at most so many images."""
@@ -51,22 +55,73 @@ class Copied(NamedTuple):
     error: str = ""
 
 
-class _FairChoice:
-    """Keeps up to `count` sources in bounded memory: one of each folder first, then a second of each, and so on."""
+class _Candidates:
+    """Keeps, in bounded memory, what is needed to choose up to `max_places` of any number of inputs."""
 
-    def __init__(self, count: int, seed: int) -> None:
-        self._count = count
+    def __init__(self, max_places: int, seed: int) -> None:
+        self.num_inputs = 0
+        self._max_places = max_places
+        self._seed = seed
         self._random = random.Random(seed)  # noqa: S311  no secret
-        self._heap: list[tuple[int, float, Source]] = []
+        self._spread = Spread[Source](max_places)
+        self._reservoir: list[Source] = []
+        self._first_by_folder: list[dict[str, Source]] = []
+        """For each depth, the first input below each folder. It stops growing once they outnumber the places."""
+        self._last_folder: str | None = None
+        self._has_several_folders = False
 
-    def add_folder(self, sources: list[Source]) -> None:
-        self._random.shuffle(sources)
-        for rank, source in enumerate(sources):
-            push = heapq.heappush if len(self._heap) < self._count else heapq.heappushpop
-            push(self._heap, (-rank, self._random.random(), source))
+    def add(self, source: Source) -> None:
+        self.num_inputs += 1
+        self._spread.add(source)
+        if len(self._reservoir) < CANDIDATES_PER_PLACE * self._max_places:
+            self._reservoir.append(source)
+        elif (index := self._random.randrange(self.num_inputs)) < len(self._reservoir):
+            self._reservoir[index] = source
+        if (folder := posixpath.dirname(source.name)) != self._last_folder:
+            self._has_several_folders = self._last_folder is not None
+            self._last_folder = folder
+            self._note_folders_of(source)
 
-    def best_first(self) -> list[Source]:
-        return [source for _, _, source in sorted(self._heap, reverse=True)]
+    def _note_folders_of(self, source: Source) -> None:
+        for depth in range(source.name.count("/") + 1):
+            if depth == len(self._first_by_folder):
+                self._first_by_folder.append({})
+            if len(self._first_by_folder[depth]) <= self._max_places:
+                self._first_by_folder[depth].setdefault(_folder_at(depth, source), source)
+
+    def choose(self, num_places: int) -> list[Source]:
+        """Returns up to so many inputs, in a random order."""
+        chosen = self._by_folder_size(num_places) if self._has_several_folders else self._spread.chosen()
+        random.Random(self._seed).shuffle(chosen)  # noqa: S311  no secret
+        return chosen[:num_places]
+
+    def _by_folder_size(self, num_places: int) -> list[Source]:
+        """Gives each folder its share of the places, and one to those that get none, from the top level down."""
+        in_order = sorted(self._reservoir, key=lambda source: posixpath.split(source.name))
+        chosen = [in_order[position] for position in anchor_positions(len(in_order), num_places)]
+        room = math.ceil(SMALL_FOLDERS_SHARE * num_places)
+        for depth, firsts in enumerate(self._first_by_folder):
+            present = {_folder_at(depth, source) for source in chosen}
+            missing = [source for folder, source in firsts.items() if folder not in present]
+            if len(missing) > room or len(present) + len(missing) > num_places:
+                break
+            room -= len(missing)
+            for source in missing:
+                _give_up_a_place(chosen, depth)
+                chosen.append(source)
+        return chosen
+
+
+def _folder_at(depth: int, source: Source) -> str:
+    """Returns the folder of an input, or the one above it at this depth. The top folders have the depth 0."""
+    return "/".join(source.name.split("/")[:-1][: depth + 1])
+
+
+def _give_up_a_place(chosen: list[Source], depth: int) -> None:
+    """Removes an input of the folder that has the most, among the folders of one depth."""
+    ((fullest, _),) = Counter(_folder_at(depth, source) for source in chosen).most_common(1)
+    members = [source for source in chosen if _folder_at(depth, source) == fullest]
+    chosen.remove(members[len(members) // 2])
 
 
 def choose_sample(
@@ -75,22 +130,36 @@ def choose_sample(
     """Spreads `max_frames` over the inputs that are no examples. Stills and videos get half each, if they can."""
     budget = config.max_frames
     example_urls = {picture.source.url for picture in examples if picture.frame_index is None}
-    choices = {kind: _FairChoice(budget, config.seed) for kind in ("stills", "videos")}
-    sources = (source for source in _with_members(config, inputs) if source.url not in example_urls)
-    for _, of_folder in groupby(sources, lambda source: posixpath.dirname(source.name)):
-        spreads = {kind: Spread[Source](budget) for kind in choices}
-        for source in of_folder:
-            spreads["stills" if source.kind == "image" else "videos"].add(source)
-        for kind, spread in spreads.items():
-            choices[kind].add_folder(spread.chosen())
-    videos = choices["videos"].best_first()
-    stills = choices["stills"].best_first()[: budget // 2 if videos else budget]
+    all_stills = _Candidates(budget, config.seed)
+    all_videos = _Candidates(budget, config.seed)
+    with Progress("listing", unit="inputs") as progress:
+        for source in _with_members(config, _first_inputs(inputs, progress)):
+            if source.url not in example_urls:
+                (all_stills if source.kind == "image" else all_videos).add(source)
+    stills = all_stills.choose(budget // 2 if all_videos.num_inputs else budget)
     num_frames = budget - len(stills)
+    videos = all_videos.choose(num_frames)
     counts = dict.fromkeys(stills, 1)
-    for rank, video in enumerate(videos[:num_frames]):
+    for rank, video in enumerate(videos):
         counts[video] = math.ceil((num_frames - rank) / len(videos))
     in_order = sorted(counts, key=lambda source: source.name)
     return [Draw(number, source, counts[source]) for number, source in enumerate(in_order)]
+
+
+def _first_inputs(inputs: Iterable[Source], progress: Progress) -> Iterator[Source]:
+    """Yields up to MAX_LISTED inputs, and warns if there are more."""
+    remaining = iter(inputs)
+    allowed = islice(remaining, MAX_LISTED)
+    while listed := [*islice(allowed, LISTED_AT_ONCE)]:
+        yield from listed
+        progress.advance(len(listed))
+    if (first_unlisted := next(remaining, None)) is not None:
+        name = printable(without_secrets(first_unlisted.name))
+        say(
+            f"gwm: warning: the sample is drawn from the first {MAX_LISTED:,} inputs only, so the detector sees "
+            f"nothing from {name} on. If later inputs show other scenes, give a pattern or a list that names some "
+            "inputs of each, with another output."
+        )
 
 
 def _with_members(config: DistillConfig, inputs: Iterable[Source]) -> Iterator[Source]:
@@ -161,7 +230,4 @@ class CopySample(Stage[Draw, Copied]):
 
     def _watched(self, image: Image, source: Source, size_px: tuple[int, int]) -> Image:
         region = self._regions.watched(source.name, size_px)
-        if region is None:
-            return image
-        is_inside = resize_map(region, image.shape[:2]) > 0.5
-        return np.where(is_inside[..., None], image, np.array(PADDING, np.uint8))
+        return image if region is None else grey_outside(image, region)

@@ -1,18 +1,21 @@
-"""Scores the detector and its teacher on the `validation` images, as `gwm evaluate` does without classes."""
+"""Scores the detector and its teacher on the `validation` images, as `gwm evaluate` does."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from gwm.common.console import Progress
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
 from gwm.config import DecodeLimits, DistillConfig, EvaluateConfig
+from gwm.extras.distill.classes import scores_by_class
 from gwm.extras.evaluate.layouts import AUTO
-from gwm.extras.evaluate.objects.scores import compare, object_scores
+from gwm.extras.evaluate.objects.classes import PairedClasses
+from gwm.extras.evaluate.objects.scores import ComparedImage, compare, object_scores
 from gwm.extras.evaluate.objects.stages import segmented
 from gwm.extras.evaluate.objects.truth import find_object_truth, with_images
 from gwm.extras.evaluate.validation_images import MAX_IMAGES
 from gwm.formats.truth.objects import ObjectTruth
+from gwm_model.detector.objects import Category
 from gwm_model.images import anchor_positions
 
 if TYPE_CHECKING:
@@ -41,7 +44,7 @@ class ValidationBoxes:
         return ValidationBoxes(truth, config.decode)
 
     def score(self, finders: "Mapping[str, Predictor]") -> dict[str, Any]:
-        """Returns the numbers of images and of true objects, and the scores of each model under its name."""
+        """Returns the numbers of images and of true objects, the scores of each model, and any by `classes`."""
         images = self.truth.images
         scores: dict[str, Any] = {"images": len(images), "true_objects": self.truth.counts.total()}
         with (
@@ -60,4 +63,18 @@ class ValidationBoxes:
                     progress.advance()
                 means = object_scores(compared, with_masks=False).means
                 scores[name] = {key: round(value, 4) for key, value in means.items()}
+                if finder.classes:
+                    scores["classes"] = self._scores_by_class(compared, finder.classes)
         return scores
+
+    def _scores_by_class(
+        self, images: Sequence[ComparedImage], classes: Sequence[Category]
+    ) -> dict[str, Any]:
+        """Scores those of the detector's classes that the true boxes have, under the detector's names for them."""
+        spellings = PairedClasses.of(classes, self.truth, ()).spellings
+        own_names = {spelling: name for name, spelling in spellings.items()}
+        renamed = []
+        for image in images:
+            true = [each | {"class": own_names.get(each["class"], each["class"])} for each in image.true]
+            renamed.append(replace(image, true=true))
+        return scores_by_class(renamed, [*spellings])

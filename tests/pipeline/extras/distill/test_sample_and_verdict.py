@@ -1,6 +1,8 @@
 """Which inputs `gwm distill` reads, and what it advises."""
 
+import random
 from collections import Counter
+from collections.abc import Iterable
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -13,7 +15,7 @@ from gwm.config import DistillConfig, FrameSelection
 from gwm.extras.adapt import example_images
 from gwm.extras.distill import sample
 from gwm.extras.distill.differences import marked_boxes
-from gwm.extras.distill.report import keep_teacher_warning
+from gwm.extras.distill.report import failure_warning, keep_teacher_warning
 from gwm.extras.distill.sample import CopySample, Draw, choose_sample, training_weights
 from gwm.formats.rle import decode_in_box, encode_mask
 from gwm.formats.truth.pictures import Picture, image_at
@@ -22,7 +24,7 @@ from gwm_model.detector.metrics import ImageComparison
 from gwm_model.detector.objects import Instance
 
 
-def test_the_sample_is_shared_fairly_among_folders_and_videos_and_has_no_example() -> None:
+def test_the_sample_is_shared_among_folders_and_videos_and_has_no_example() -> None:
     sizes = {"few": 3, "many": 5000, "some": 50}
     stills = [image_at(f"{folder}/{number:04d}.jpg") for folder in sizes for number in range(sizes[folder])]
     videos = [Source(url=name, name=name, kind="video") for name in ("v/a.mp4", "v/b.mp4", "v/c.mp4")]
@@ -30,13 +32,53 @@ def test_the_sample_is_shared_fairly_among_folders_and_videos_and_has_no_example
         DistillConfig(images="", output="", max_frames=40), [*stills, *videos], [Picture(stills[0])]
     )
     assert Counter(draw.source.name.partition("/")[0] for draw in draws) == {
-        "few": 2,
-        "many": 9,
-        "some": 9,
+        "few": 1,
+        "many": 18,
+        "some": 1,
         "v": 3,
     }
     assert sorted(draw.num_frames for draw in draws[-3:]) == [6, 7, 7]
-    assert draws[10].source.name > "many/3000"
+    assert draws[0].source != stills[0]
+    assert draws[1].source.name < "many/1000"
+    assert draws[18].source.name > "many/4000"
+
+
+def sampled_names(names: Iterable[str], max_frames: int = 64) -> list[str]:
+    config = DistillConfig(images="", output="", max_frames=max_frames)
+    return [draw.source.name for draw in choose_sample(config, map(image_at, names), [])]
+
+
+@pytest.mark.parametrize("is_listed_by_folder", [True, False])
+def test_the_sample_follows_the_sizes_of_the_folders(is_listed_by_folder: bool) -> None:
+    names = [f"north/{number:05d}.jpg" for number in range(20_000)]
+    names += [f"south/{day:03d}/{number}.jpg" for day in range(365) for number in range(3)]
+    names += ["west/only.jpg"]
+    if not is_listed_by_folder:
+        random.Random(0).shuffle(names)
+    chosen = sampled_names(names)
+    places = Counter(name.partition("/")[0] for name in chosen)
+    assert len({*chosen}) == 64
+    assert places["south"] in (3, 4)
+    assert places["west"] == 1
+
+
+def test_cameras_that_alternate_in_a_list_get_equal_shares() -> None:
+    chosen = sampled_names(f"{camera}/{number:04d}.jpg" for number in range(1024) for camera in "ab")
+    assert Counter(name[0] for name in chosen) == {"a": 32, "b": 32}
+
+
+def test_a_single_folder_is_sampled_evenly() -> None:
+    assert sampled_names((f"{number:02d}.jpg" for number in range(7)), 2) == ["00.jpg", "04.jpg"]
+
+
+def test_the_listing_is_bounded_and_says_what_it_leaves_out(
+    monkeypatch: pytest.MonkeyPatch, capsys: Any
+) -> None:
+    monkeypatch.setattr(sample, "MAX_LISTED", 50)
+    assert len(sampled_names(f"{number:02d}.jpg" for number in range(50))) == 50
+    assert "warning" not in capsys.readouterr().err
+    assert sampled_names(f"{number:02d}.jpg" for number in count())[-1] == "49.jpg"
+    assert "first 50 inputs only, so the detector sees nothing from 50.jpg on" in capsys.readouterr().err
 
 
 def test_copies_follow_the_selection_of_frames_and_the_region(make_video: Any, tmp_path: Path) -> None:
@@ -99,7 +141,18 @@ def scores(teacher: float, detector: float, true_objects: int = 100) -> dict[str
         ({"left_out_examples": scores(0.9, 0.5, true_objects=2)}, False),
         ({"agreement": {"ap50": 0.2}}, True),
         ({"agreement": {"ap50": 0.8}}, False),
+        ({"agreement": {"ap50": 0.8, "recall": 0.0}}, True),
+        ({"left_out_examples": scores(0.95, 0.0, true_objects=19)}, True),
+        ({"left_out_examples": scores(0.9, 0.9, true_objects=19), "agreement": {"ap50": 0.0}}, True),
+        ({"validation": scores(0.9, 0.9, true_objects=3), "agreement": {"ap50": 0.0}}, True),
+        ({"left_out_examples": scores(0.3, 0.9), "agreement": {"ap50": 0.3}}, False),
+        ({"left_out_examples": scores(0.9, 0.9), "training_examples": {"ap50": 0.0}}, True),
     ],
 )
 def test_the_teacher_is_kept_on_the_best_evidence(figures: dict[str, Any], keeps_teacher: bool) -> None:
     assert ("keep the teacher, model=t" in keep_teacher_warning({"teacher": "t", **figures})) == keeps_teacher
+
+
+def test_a_detector_that_fails_as_its_teacher_does_is_warned_of() -> None:
+    assert "validation images, where it has AP50 3" in failure_warning({"validation": scores(0.05, 0.03)})
+    assert not failure_warning({"validation": scores(0.5, 0.5)})
