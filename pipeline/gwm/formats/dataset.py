@@ -328,7 +328,8 @@ class Dataset:
         return None if all(is_kept) else self.write_shard(unit, with_rows(table, is_kept))
 
     def _quarantine_urls(self) -> list[str]:
-        return list(storage.list_files(storage.join(self.url, "quarantine")))
+        """Lists the failure reports, without any files that a user has put beside them."""
+        return [*filter(ownership.is_own, storage.list_files(storage.join(self.url, "quarantine")))]
 
     def is_done(self, unit: str) -> bool:
         """Whether a unit of work is finished, which means that its Parquet shard exists."""

@@ -15,6 +15,7 @@ from gwm.formats import ownership
 from gwm.io import storage
 
 HEAD_BYTES = 4096
+"""How much of a file is compared with BEGINNINGS."""
 BEGINNINGS = re.compile(
     rb'\{"info": \{"description": "Masks by gwm"\}'  # COCO and YouTube-VIS
     rb'|\{"categories": \[\{"id": 1, "name": "[^\n]*\],\n"(images|videos)": \['
@@ -54,16 +55,19 @@ def open_single_file(url: str) -> Iterator[BinaryIO]:
 
 
 def _checksum_url(url: str) -> str:
+    """Returns the URL of the hidden file with an export's checksums. A long name is cut, so that it stays valid."""
     folder, name = posixpath.split(storage.absolute(url))
     return storage.join(folder, f"{LIST}-{name[-50:]}.md5")
 
 
 def _recorded_checksums(url: str) -> list[str]:
+    """Returns the MD5s that gwm has recorded for an export; none if it has no checksum file."""
     content = storage.read_if_present(_checksum_url(url)) or b""
     return content.decode(errors="replace").split()
 
 
 def _is_export(url: str) -> bool:
+    """Returns whether an existing file is empty, has a recorded checksum, or lacks any and looks like an export."""
     if storage.size_bytes(url) == 0:  # as `mktemp` makes it
         return True
     if checksums := _recorded_checksums(url):
