@@ -13,6 +13,7 @@ from torch.nn import functional as F
 
 from gwm_model.cores import on_device, survive_fork
 from gwm_model.detector.compact.boxes import as_maps, levels_of
+from gwm_model.detector.compact.familiarity import judged_within_regions
 from gwm_model.detector.compact.masks import CompactOutput
 from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.compact.network import STRIDE_PX, CompactNetwork
@@ -79,10 +80,12 @@ class CompactPredictor(Predictor):
         self,
         images: Sequence[Downscaled],
         *,
-        within: Sequence[Bool[np.ndarray, "H W"] | None] = (),  # noqa: ARG002  decoding applies it
+        within: Sequence[Bool[np.ndarray, "H W"] | None] = (),
     ) -> list[DetectorOutput]:
         """Runs the network on images from `downscaler`, and returns their `raw_objects` for `postprocess`."""
-        return [DetectorOutput(raw, raw.classes, raw.is_unfamiliar) for raw in self.raw_objects(images)]
+        outputs = self.raw_objects(images)
+        outputs = judged_within_regions(outputs, images, within, self.detector.scenes, self.raw_objects)
+        return [DetectorOutput(raw, raw.classes, raw.is_unfamiliar) for raw in outputs]
 
     def raw_objects(self, images: Sequence[Downscaled]) -> list[CompactOutput]:
         """Runs the network on images from `downscaler`. Raises FloatingPointError if its output is not finite."""

@@ -1,7 +1,7 @@
 """What a kind of model gives to gwm: its `Capabilities`, and a `Predictor` that runs it.
 
 A model is a folder with two files: its description in segmenter.json, and its weights in segmenter.safetensors. The
-description has a section under the key of the model's kind. Any kind may add `classes`, `class_name` and
+description has a section under the key of the model's kind. Any kind may add `classes`, `class_name`, `class_id` and
 `example_images` beside that section.
 """
 

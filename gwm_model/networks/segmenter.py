@@ -59,6 +59,8 @@ class Segmenter(nn.Module):
         """Tells objects apart. `gwm train` adds it to the default model when everything else is trained."""
         self.class_name: str | None = None
         """What the user's examples call the objects, if they are of one class."""
+        self.class_id: int | None = None
+        """The number of that class, if the user has chosen it among several."""
         self.example_images: dict[str, str] = {}
         """The names of the images to which the model was fitted as examples, by a checksum of each."""
         self.supervision: Supervision | None = None
@@ -298,6 +300,8 @@ def save_segmenter(segmenter: Segmenter, folder: Path | str) -> None:
         description |= segmenter.head_settings.description()
     if segmenter.class_name:
         description["class_name"] = segmenter.class_name
+    if segmenter.class_id is not None:
+        description["class_id"] = segmenter.class_id
     if segmenter.example_images:
         description["example_images"] = segmenter.example_images
     (folder / CONFIG_FILE).write_text(json.dumps(description, indent=2, sort_keys=True) + "\n")
@@ -371,6 +375,7 @@ def load_segmenter(path: Path | str, device: torch.device | str = "cpu") -> Segm
     description = json.loads((Path(path) / CONFIG_FILE).read_text())
     segmenter.supervision = Supervision.of(description)
     segmenter.class_name = description.get("class_name")
+    segmenter.class_id = description.get("class_id")
     segmenter.example_images = dict(description.get("example_images", {}))
     if segmenter.instance_head is not None:
         segmenter.instance_head.settings = HeadSettings.from_description(description)
@@ -387,6 +392,7 @@ def reconfigured(segmenter: Segmenter, config: SegmenterConfig) -> Segmenter:
         raise ValueError(first_line(error)) from error
     other.supervision = segmenter.supervision
     other.class_name = segmenter.class_name
+    other.class_id = segmenter.class_id
     other.example_images = segmenter.example_images
     if other.instance_head is not None:
         other.instance_head.settings = segmenter.head_settings

@@ -32,8 +32,9 @@ class CompactDetector:
     classes: tuple[Category, ...] = ()
     """The classes that it tells apart, in the order of its logits: none, or at least two."""
     class_name: str | None = None
+    class_id: int | None = None
     example_images: Mapping[str, str] = field(default_factory=dict)
-    """This and `class_name` are as in `Segmenter`."""
+    """This, `class_name` and `class_id` are as in `Segmenter`."""
     threshold: float = MIN_CONFIDENCE
     """The score that is reported as the default `min_confidence`."""
     scenes: Float[Tensor, "S E"] | None = None
@@ -65,6 +66,7 @@ class CompactDetector:
             },
             "classes": [category._asdict() for category in self.classes],
             "class_name": self.class_name,
+            **({} if self.class_id is None else {"class_id": self.class_id}),
             "example_images": self.example_images,
         }
 
@@ -86,6 +88,7 @@ def load_compact_detector(folder: Path) -> CompactDetector:
             pyramid=Pyramid(**settings["pyramid"]),
             classes=classes,
             class_name=description["class_name"],
+            class_id=description.get("class_id"),
             example_images=dict(description["example_images"]),
             threshold=float(settings["threshold"]),
             scenes=None if scenes is None else scenes.clone(),

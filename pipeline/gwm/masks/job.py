@@ -79,6 +79,7 @@ def _values_of_head(
     if existing is not None:
         values["frames_as_stills"] = existing.frames_as_stills
         values["class_name"] = existing.class_name
+        values["class_id"] = existing.text("class_id")
         values["model_classes"] = existing.text("model_classes")
     elif model is not None and model.finds_instances:
         needs_objects = config.write_objects or config.tiles != 1 or not model.capabilities.has_video_mode
@@ -87,6 +88,9 @@ def _values_of_head(
         if config.write_objects and (config.allows_head_on_frames or not begins_with_video(images)):
             with model_description(model.url) as description:
                 values["class_name"] = str(description.get("class_name") or "")
+                values["class_id"] = str(
+                    description.get("class_id", "")
+                )  # as text, because 0 is a number too
         if config.write_objects and model.classes:
             values["model_classes"] = json.dumps(model.classes)
     return {key: value for key, value in values.items() if value}

@@ -80,7 +80,7 @@ def begin_training(config: TrainConfig, *, adds_probe: bool = True) -> TrainingP
         say(
             "gwm: warning: the initial model's instance head cannot be kept, because its backbone is trained too."
         )
-        segmenter.instance_head = segmenter.class_name = None
+        segmenter.instance_head = segmenter.class_name = segmenter.class_id = None
     elif segmenter.is_fitted_to_boxes:
         say("gwm: the initial model's instance head was fitted to examples, and is kept as it is.")
     elif existing is not None and not existing.settings.keeps_initial_instance_head:

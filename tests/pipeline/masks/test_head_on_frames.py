@@ -64,7 +64,7 @@ def coloured_objects(output: Any, size_px: Any, image: Any, _: Any, **options: A
 def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
     save_segmenter(tiny_segmenter(), folder := tmp_path_factory.mktemp("head"))
     file = folder / "segmenter.json"
-    file.write_text(json.dumps(json.loads(file.read_text()) | {"class_name": "crate"}))
+    file.write_text(json.dumps(json.loads(file.read_text()) | {"class_name": "crate", "class_id": 0}))
     return folder
 
 
@@ -103,6 +103,7 @@ def test_a_frame_gets_the_row_of_the_same_picture_as_a_still(
     assert still.object_confidences == [0.9, 0.7, 0.5]
     assert still.object_boxes[0] == pytest.approx([16, 10, 65, 51], abs=1)
     assert read_record(f"{tmp_path}/out").class_name == "crate"
+    assert read_record(f"{tmp_path}/out").text("class_id") == "0"
 
 
 def exported(folder: Path, name: str, *options: str) -> Path:

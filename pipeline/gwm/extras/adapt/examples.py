@@ -219,6 +219,7 @@ def fit_instance_head(
     fitted = deepcopy(start).eval()
     fitted.instance_head = head
     fitted.class_name = _class_name(examples.truth)
+    fitted.class_id = chosen_class_id(examples.truth, job.config.classes)
     own_images = [Picture(image_at(labels.url)) for labels in examples.truth.images if labels.url]
     fitted.example_images = _names_by_identity([*own_images, *examples.inputs])
     record = {"num_examples": len(examples.images), **examples.truth.summary(), **asdict(expected)}
@@ -248,6 +249,13 @@ def _class_name(truth: ObjectTruth) -> str | None:
     """Returns what the examples call their objects, if these are of one class that has a name."""
     name, *others = truth.counts
     return None if others or name == UNNAMED or name.isdecimal() else name
+
+
+def chosen_class_id(truth: ObjectTruth, chosen: Sequence[str]) -> int | None:
+    """Returns the number of the examples' only class, if `classes=` has `chosen` it among several."""
+    if chosen and len(truth.classes) == 1 and len(truth.category_ids) > 1:
+        return truth.classes[0].id
+    return None
 
 
 def _record_fit(job: Job[AdaptConfig], validation: Mapping[str, Any], examples: Sequence[Picture]) -> None:

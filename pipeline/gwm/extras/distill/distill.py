@@ -18,12 +18,14 @@ from gwm.engine.progress import JobProgress, write_summary
 from gwm.engine.run import Run, open_run
 from gwm.engine.workload import Workload
 from gwm.extras.adapt.plan import say_if_outdated
-from gwm.extras.distill.assessment import Assess, Assessment, both_finders
+from gwm.extras.distill.assessment import Assess, Assessment
+from gwm.extras.distill.classes import class_faults, class_warning
 from gwm.extras.distill.plan import DistillPlan, plan_distillation, read_example_images
 from gwm.extras.distill.report import (
     ROLES,
     SCORED_ON,
     comparison_in_words,
+    failure_warning,
     keep_teacher_warning,
     write_distillation_report,
     write_pictures,
@@ -60,7 +62,7 @@ def distill(config: DistillConfig) -> dict[str, Any]:
             say_if_outdated(plan.config, plan.first_inputs)
         ownership.delete_temporary_files(output, "distill")
         detector = Model.open(output)
-        record = _validated_record(plan, detector, validation)
+        record = _validated_record(run, plan, detector, validation)
         run.logger.log_metrics(_metrics(record), step=record["steps"])
         stored = run.store_model(detector, record["steps"], is_new=training is not None)
     summary = write_summary(
@@ -90,6 +92,7 @@ def _make_detector(run: Run, plan: DistillPlan, training: TrainConfig) -> None:
         pyramid=pyramid_for(sample),
         classes=plan.classes,
         class_name=None if plan.classes else teacher.segmenter().class_name,
+        class_id=None if plan.classes else teacher.segmenter().class_id,
         example_images=teacher.segmenter().example_images,
     )
     state = train_detector(run, training, untrained, sample, teacher)
@@ -114,7 +117,7 @@ def _make_detector(run: Run, plan: DistillPlan, training: TrainConfig) -> None:
 
 
 def _validated_record(
-    plan: DistillPlan, detector: Model, validation: ValidationBoxes | None
+    run: Run, plan: DistillPlan, detector: Model, validation: ValidationBoxes | None
 ) -> dict[str, Any]:
     """Returns the output's record, after adding the scores on any validation images to it."""
     url = storage.join(plan.config.output, RECORD)
@@ -125,7 +128,7 @@ def _validated_record(
             raise GwmError(
                 f"The teacher in {record['teacher']} is gone: score the detector alone with gwm evaluate."
             )
-        record["validation"] = validation.score(both_finders(teacher, plan.config.tiles, detector, "cpu"))
+        record["validation"] = validation.score(run, teacher, plan.config.tiles, detector)
         ownership.write_json(url, record)
     return record
 
@@ -142,10 +145,11 @@ def _metrics(record: Mapping[str, Any]) -> dict[str, float]:
 
 
 def _verdict(plan: DistillPlan, record: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the summary's `comparison`, `keep_teacher` and any `warning`."""
+    """Returns the summary's `comparison`, `keep_teacher`, failed classes and any `warning`."""
     keep_teacher = keep_teacher_warning(record)
     about_examples = read_validation(plan.fit_config().output).get("warning")
     verdict = {"comparison": comparison_in_words(record), "keep_teacher": bool(keep_teacher)}
-    if warning := " ".join(filter(None, (keep_teacher, plan.rare_class_warning(), about_examples))):
+    faults = keep_teacher, failure_warning(record), class_warning(record)
+    if warning := " ".join(filter(None, (*faults, plan.rare_class_warning(), about_examples))):
         verdict["warning"] = warning
-    return verdict
+    return verdict | class_faults(record)

@@ -1,30 +1,69 @@
 """Scores the detector and its teacher on the `validation` images, as `gwm evaluate` does."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from gwm.common.console import Progress
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
+from gwm.common.local_ray import is_one_machine
+from gwm.common.torch_setup import set_up_torch
 from gwm.config import DecodeLimits, DistillConfig, EvaluateConfig
+from gwm.engine.executor import Executor
+from gwm.engine.run import Run
+from gwm.engine.stage import Stage
+from gwm.engine.workload import Workload
+from gwm.extras.distill.assessment import both_finders
 from gwm.extras.distill.classes import scores_by_class
 from gwm.extras.evaluate.layouts import AUTO
 from gwm.extras.evaluate.objects.classes import PairedClasses
 from gwm.extras.evaluate.objects.scores import ComparedImage, compare, object_scores
-from gwm.extras.evaluate.objects.stages import segmented
+from gwm.extras.evaluate.objects.stages import AT_ONCE, ImagesToCompare, segmented
 from gwm.extras.evaluate.objects.truth import find_object_truth, with_images
 from gwm.extras.evaluate.validation_images import MAX_IMAGES
+from gwm.formats.model import Model
 from gwm.formats.truth.objects import ObjectTruth
+from gwm.io import storage
 from gwm_model.detector.objects import Category
 from gwm_model.images import anchor_positions
 
-if TYPE_CHECKING:
-    from gwm_model.inference.predictor import Predictor
+Compared = dict[str, list[ComparedImage]]
+"""Some images with their true and their found objects, by the role of the model that has found these."""
+
+
+class CompareBothModels(Stage[ImagesToCompare, tuple[int, Compared]]):
+    """The stage that runs the teacher and the detector on validation images."""
+
+    has_network = True
+
+    def __init__(self, teacher: Model, tiles: int | None, detector: Model, limits: DecodeLimits) -> None:
+        self._teacher = teacher
+        self._tiles = tiles
+        self._detector = detector
+        self._limits = limits
+
+    def load(self, device: str, num_threads: int) -> None:
+        """Loads both models, so that they find objects of any confidence."""
+        set_up_torch(num_threads, device)
+        finders = both_finders(self._teacher, self._tiles, self._detector, device)
+        self._finders = {role: replace(finder, min_confidence=0.0) for role, finder in finders.items()}
+
+    def work(self, unit: ImagesToCompare) -> Iterator[tuple[int, Compared]]:
+        """Yields the position of the first image, and the comparisons."""
+        compared = {}
+        with as_gwm_error(
+            (UnitError, GwmError), "The detector is written, but a validation image cannot be scored"
+        ):
+            for role, finder in self._finders.items():
+                rows = segmented(finder, [image.path for image in unit.images], self._limits)
+                pairs = zip(unit.images, rows, strict=True)
+                compared[role] = [compare(image, row, self._limits, with_masks=False) for image, row in pairs]
+        yield unit.first, compared
 
 
 @dataclass(frozen=True, slots=True)
 class ValidationBoxes:
-    """Images with true boxes. The driver scores them, so they need not be within the workers' reach."""
+    """Images with true boxes."""
 
     truth: ObjectTruth
     limits: DecodeLimits
@@ -43,29 +82,38 @@ class ValidationBoxes:
             )
         return ValidationBoxes(truth, config.decode)
 
-    def score(self, finders: "Mapping[str, Predictor]") -> dict[str, Any]:
+    def score(self, run: Run, teacher: Model, tiles: int | None, detector: Model) -> dict[str, Any]:
         """Returns the numbers of images and of true objects, the scores of each model, and any by `classes`."""
-        images = self.truth.images
-        scores: dict[str, Any] = {"images": len(images), "true_objects": self.truth.counts.total()}
-        with (
-            as_gwm_error(
-                (UnitError, GwmError), "The detector is written, but a validation image cannot be scored"
-            ),
-            Progress("validation", unit="images", total=len(finders) * len(images)) as progress,
-        ):
-            for name, finder in finders.items():
-                rows = segmented(
-                    replace(finder, min_confidence=0.0), [image.path for image in images], self.limits
-                )
-                compared = []
-                for image, row in zip(images, rows, strict=True):
-                    compared.append(compare(image, row, self.limits, with_masks=False))
-                    progress.advance()
-                means = object_scores(compared, with_masks=False).means
-                scores[name] = {key: round(value, 4) for key, value in means.items()}
-                if finder.classes:
-                    scores["classes"] = self._scores_by_class(compared, finder.classes)
+        compared = self._compare(run, CompareBothModels(teacher, tiles, detector, self.limits))
+        scores: dict[str, Any] = {"images": len(self.truth.images), "true_objects": self.truth.counts.total()}
+        for role, images in compared.items():
+            means = object_scores(images, with_masks=False).means
+            scores[role] = {key: round(value, 4) for key, value in means.items()}
+        if detector.classes:
+            scores["classes"] = self._scores_by_class(compared["detector"], detector.classes)
         return scores
+
+    def _compare(self, run: Run, stage: CompareBothModels) -> Compared:
+        """Runs the stage on all images, and returns the results in their order."""
+        images = self.truth.images
+        left = {
+            first: ImagesToCompare(first=first, images=images[first : first + AT_ONCE], with_masks=False)
+            for first in range(0, len(images), AT_ONCE)
+        }
+        done: dict[int, Compared] = {}
+        executor = self._executor(run)
+        with Progress("validation", unit="images", total=len(images)) as progress:
+            for first, compared in executor.run([stage], lambda: [*left.values()]):
+                done[first] = compared
+                progress.advance(len(left.pop(first).images))
+        return {role: [image for first in sorted(done) for image in done[first][role]] for role in done[0]}
+
+    def _executor(self, run: Run) -> Executor:
+        """Returns the job's executor, or the driver's CPUs for files that a cluster's workers may not have."""
+        is_on_disk = any(storage.is_local(image.path) for image in self.truth.images)
+        if is_on_disk and not is_one_machine(run.options.cluster):
+            return Executor()
+        return run.executor(Workload.of_images(len(self.truth.images)))
 
     def _scores_by_class(
         self, images: Sequence[ComparedImage], classes: Sequence[Category]

@@ -136,6 +136,9 @@ def test_a_rerun_trains_nothing_and_sets_the_detector_beside_its_teacher(folder:
     assert (folder / "detector/segmenter.safetensors").read_bytes() == weights
     assert (summary["units"]["skipped"], summary["labelled_images"], summary["steps"]) == (1, 11, 100)
     assert summary["validation"]["detector"]["ap50"] > 0.9
+    assert min(scores["ap50"] for scores in summary["validation"]["classes"].values()) > 0.9
+    assert summary["agreement"]["classes"].keys() == {"disc", "square"}
+    assert (summary["missed_classes"], summary["confused_classes"]) == ([], [])
     assert summary["left_out_examples"].keys() >= {"teacher", "detector"}
     assert gwm.load(folder / "detector").object_finder.detector.threshold != 0.3
     assert "write_objects=true" in summary["next"]
@@ -208,6 +211,39 @@ def test_only_images_unlike_the_inputs_are_warned_of(folder: Path, tmp_path: Pat
     said = capsys.readouterr().err
     assert "trained on nothing like 1 image" in said
     assert "refine.method has no effect on a compact detector" in said
+
+
+@pytest.mark.slow
+def test_one_chosen_class_keeps_its_number_and_a_region_makes_no_scene_unfamiliar(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(examples, "FIT", replace(examples.FIT, num_composites=4, num_steps=2))
+    monkeypatch.setattr(examples, "load_sam", no_sam)
+    region = "decode.roi=0,0,40,0,40,144,0,144"
+    shutil.copytree(
+        folder / "inputs", tmp_path / "photos", ignore=shutil.ignore_patterns("[!abc].png", "*.mp4", "*.jpg")
+    )
+    shutil.copy(folder / "boxes.json", tmp_path)
+    cv2.imwrite(
+        str(tmp_path / "photos/other.png"), np.random.default_rng(0).integers(0, 255, (144, 144, 3), "u1")
+    )
+    sources = f"model={folder}/start", f"examples={tmp_path}/boxes.json", "classes=[square]"
+    assert (
+        run("distill", tmp_path / "photos", tmp_path / "one", *sources, region, "num_steps=1", "batch_size=2")
+        == 0
+    )
+    assert summary_of(tmp_path / "one")["keep_teacher"]
+
+    def segment(name: str, *options: str) -> dict[str, Any]:
+        words = tmp_path / "photos/other.png", tmp_path / name, f"model={tmp_path}/one", "write_objects=true"
+        assert run("segment", *words, "report.num_samples=0", *options) == 0
+        return summary_of(tmp_path / name)
+
+    assert segment("whole")["unfamiliar_images"] == 1
+    assert "unfamiliar_images" not in segment("within", region)
+    assert run("export", tmp_path / "within", tmp_path / "coco.json") == 0
+    (category,) = json.loads((tmp_path / "coco.json").read_text())["categories"]
+    assert (category["id"], category["name"]) == (9, "square")
 
 
 def test_a_slow_job_of_the_teacher_names_the_command_once(
