@@ -20,6 +20,8 @@ from gwm.common.errors import DONE, PARTIAL
 from gwm.common.torch_setup import keeping_torch_settings
 from gwm.extras.demo.scenes import render_scene, write_video
 from gwm.formats import ownership
+from gwm.formats.dataset import Dataset
+from gwm.formats.names import may_be_own_png
 from gwm.io import storage
 from gwm_model import save_segmenter
 from gwm_model.detector import examples
@@ -273,6 +275,16 @@ def test_edited_results_outlive_their_inputs_and_unedited_ones_do_not(
     assert not [*output.rglob("plain.*")]
 
 
+def test_the_pngs_of_a_lost_shard_are_not_in_the_way(
+    project_of: Callable[..., Project], tmp_path: Path
+) -> None:
+    project = project_of("segment")
+    assert project.run(str(tmp_path))[0] == 0
+    storage.delete_folder(f"{tmp_path}/shards")
+    code, messages = project.run(str(tmp_path))
+    assert (code, "cannot recognise" in messages) == (0, False)
+
+
 def test_an_export_replaces_its_predecessor_unless_that_was_edited(
     project_of: Callable[..., Project], tmp_path: Path
 ) -> None:
@@ -296,6 +308,9 @@ def test_the_files_of_released_versions_are_recognised() -> None:
     files = {file for output in outputs for file in output.rglob("*") if file.is_file()}
     cut_down = ("head.safetensors", ".xz", ".png")  # tests build models from these; masks need their rows
     assert len(files) > 200
+    for output in outputs:
+        naming = Dataset.found(str(output)).naming
+        assert all(may_be_own_png(naming, str(file)) for file in output.rglob("*.png"))
     assert not [
         file for file in files if not file.name.endswith(cut_down) and not ownership.is_own(str(file))
     ]

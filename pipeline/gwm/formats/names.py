@@ -178,6 +178,14 @@ def owner(url: str) -> str:
     return ""
 
 
+def may_be_own_png(naming: Naming, url: str) -> bool:
+    """Whether a file is encoded as the PNGs of an output with this naming are. That alone is no proof."""
+    content = storage.read_bytes(url)
+    if naming == "released":  # its masks have a usual level of compression
+        return content.startswith(b"\x89PNG")
+    return is_encoded_as_by_gwm(content)
+
+
 def _names_its_source(source: str, url: str) -> bool:
     """Whether a PNG records this image as its source, and has not been saved by another program since."""
     return owner(url) == source and is_encoded_as_by_gwm(storage.read_bytes(url))

@@ -18,7 +18,9 @@ Proof = Callable[[str], bool]
 """Reads the file at a URL, and returns whether its content shows that gwm wrote it."""
 
 HEAD_BYTES = 4096
-MAX_TEXT_BYTES = 2**28
+"""How much of a file is compared with the beginning that gwm gives it."""
+MAX_JSON_BYTES = 2**28
+"""A larger JSON file is not gwm's."""
 VIDEO_HEAD_BYTES = 2**24
 """The index of a video comes first, and takes some megabytes for a video of hours. The codec's settings follow it."""
 PARQUET_FOOTER_BYTES = 2**16
@@ -30,8 +32,9 @@ SAMPLED_IMAGE = r"(example-\d{3,}|input-\d{7,}-\d{7,})\.jpg"
 
 
 def _json(url: str) -> Any:
+    """Returns a file's parsed JSON, or None if it has none."""
     try:
-        return json.loads(storage.read_bytes(url, 0, MAX_TEXT_BYTES))
+        return json.loads(storage.read_bytes(url, 0, MAX_JSON_BYTES))
     except (ValueError, RecursionError):
         return None
 
@@ -57,6 +60,7 @@ def _begins(pattern: bytes) -> Proof:
 
 
 def _is_labelled_input(item: Any) -> bool:
+    """Whether an item is the pair of an input's name and a frame index or null."""
     return (
         isinstance(item, list)
         and len(item) == 2
@@ -67,6 +71,13 @@ def _is_labelled_input(item: Any) -> bool:
 
 def _is_training_metric(item: Any) -> bool:
     return isinstance(item, dict) and "step" in item
+
+
+def _is_progress(url: str) -> bool:
+    """Whether a file is a job's progress, also if it is cut off: a damaged one must not keep the job from resuming."""
+    beginning = b'{\n "command": "'
+    is_cut_off = _json(url) is None and beginning.startswith(storage.read_bytes(url, 0, len(beginning)))
+    return is_cut_off or _has_keys("command", "state", "done")(url)
 
 
 def _is_sample_index(url: str) -> bool:
@@ -136,7 +147,7 @@ HASHED_NAMES = re.compile(
     rf"|(object-limit|unfamiliar-images)/{UUID}\.\d+\.json"
     rf"|students/({UUID}|{HASH})\.(json|safetensors)|cameras/{UUID}\.safetensors"
     r"|(overlays|tracks|events)/[0-9a-f]{16}(-[-\w]+(\.\w+)?|\.npz)"
-    rf"|labels/{HASH}\.(parquet|bin)|instances/\d+-labels/\d+-{HASH}\.bin"
+    rf"|labels/{HASH}\.(parquet|bin)|instances/\d+-labels/\d+-{HASH}[-\w]*\.bin"
     rf"|(training|instances/\d+)/{CHECKPOINT}"
 )
 """Paths that contain a hash which gwm computed. In an output that gwm has begun, such a file is its own even if it is
@@ -145,7 +156,7 @@ damaged, so that a rerun can replace it."""
 PROOFS: Mapping[str, Proof] = {
     r"dataset\.json": _has_keys("kind", "config"),
     r"summary(-\d+-of-\d+)?\.json": _has_keys("command", "units", "seconds"),
-    r"progress(-\d+-of-\d+)?\.json": _has_keys("command", "state", "done"),
+    r"progress(-\d+-of-\d+)?\.json": _is_progress,
     r"report\.html|report/(\d+|days|doubts|samples)\.html": _is_report,
     r"validation\.json": _has_only_keys(
         *("motion_agreement", "video_agreements", "disagreeing_videos", "unscored_videos", "doubtful_scenes"),

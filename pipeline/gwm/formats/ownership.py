@@ -46,12 +46,10 @@ class InTheWayError(GwmError):
 
 def is_own(url: str, proof: Proof | None = None) -> bool:
     """Whether a URL is free, or has a file that gwm wrote. A `proof` replaces the usual evidence."""
-    if proof is recorded:
+    if proof is recorded or (proof is None and _has_computed_name(url)):
         return True
-    if proof is None and (own_files.has_hashed_name(url) or HALF_WRITTEN.fullmatch(posixpath.basename(url))):
-        return True
-    if storage.is_local(url) and not os.path.isfile(path := storage.absolute(url)):  # noqa: PTH113  it never raises
-        return not os.path.lexists(path)
+    if storage.is_local(url) and not Path(storage.absolute(url)).is_file():
+        return not os.path.lexists(storage.absolute(url))  # a folder or a broken link is the user's
     if not storage.exists(url):
         return True
     try:
@@ -60,6 +58,11 @@ def is_own(url: str, proof: Proof | None = None) -> bool:
         if storage.exists(url):
             raise
         return True  # another process has just deleted it
+
+
+def _has_computed_name(url: str) -> bool:
+    """Whether a file's name contains a hash or a random number that gwm computed."""
+    return own_files.has_hashed_name(url) or HALF_WRITTEN.fullmatch(posixpath.basename(url)) is not None
 
 
 def recorded(_url: str) -> bool:
@@ -77,10 +80,14 @@ def write_bytes(url: str, data: bytes, proof: Proof | None = None) -> None:
     """Writes a file atomically. Raises InTheWayError if that would replace a user's file with other content."""
     if is_own(url, proof):
         storage.write_bytes(url, data)
-    elif (
-        storage.is_folder(url) or not storage.exists(url) or storage.read_bytes(url, 0, len(data) + 1) != data
-    ):
+    elif not _holds(url, data):
         raise InTheWayError(url)
+
+
+def _holds(url: str, data: bytes) -> bool:
+    """Whether a URL has a file with exactly this content."""
+    is_file = storage.exists(url) and not storage.is_folder(url)
+    return is_file and storage.read_bytes(url, 0, len(data) + 1) == data
 
 
 def write_json(url: str, content: Any) -> None:
@@ -125,7 +132,7 @@ def check_output(output: str, command: str) -> None:
         return
     record = storage.join(output, RECORD)
     if not storage.exists(record):
-        foreign = next(_files_before_first_run(output, paths), None)
+        foreign = next(_obstacles_in_new_output(output, paths), None)
         if foreign is not None and not storage.exists(record):  # another part of the job may have just begun
             raise InTheWayError(foreign)
     files = [storage.join(output, path) for path in paths if not path.endswith("/")]
@@ -133,33 +140,37 @@ def check_output(output: str, command: str) -> None:
         pass
 
 
-def _files_before_first_run(output: str, paths: Iterable[str]) -> Iterator[str]:
+def _obstacles_in_new_output(output: str, paths: Iterable[str]) -> Iterator[str]:
     """Yields what is in the way in a folder that gwm has not begun, where even a hash in a name proves nothing."""
-    temporary = {path for of_command in own_files.TEMPORARY.values() for path in of_command}
     for path in paths:
         url = storage.join(output, path)
-        if path.endswith("/") and (obstacle := _obstacle_to_folder(output, path, path in temporary)):
-            yield obstacle
-        for found in storage.list_files(url) if path.endswith("/") else storage.existing([url]):
-            name = storage.relative(found, output)
-            is_early = own_files.WRITTEN_BEFORE_RECORD.fullmatch(name) and is_own(
-                found, own_files.has_own_content
-            )
-            # gwm reads its work folders as a whole, so any other file in them would count as one of its own.
-            if not is_early and (own_files.is_reserved(name) or name.startswith("work/")):
-                yield found
+        if path.endswith("/"):
+            yield from _obstacles_to_folder(output, path)
+            files = storage.list_files(url)
+        else:
+            files = iter(storage.existing([url]))
+        yield from (file for file in files if _blocks_first_run(file, storage.relative(file, output)))
 
 
-def _obstacle_to_folder(output: str, folder: str, is_temporary: bool) -> str | None:
-    """Returns a file on a disk where gwm needs a folder, or a link where it needs one that it will empty."""
+def _blocks_first_run(url: str, path: str) -> bool:
+    """Whether a file that is at this path of an output before its dataset.json is in the way."""
+    if own_files.WRITTEN_BEFORE_RECORD.fullmatch(path) and is_own(url, own_files.has_own_content):
+        return False
+    # gwm reads its work folders as a whole, so any other file in them would count as one of its own.
+    return own_files.is_reserved(path) or path.startswith("work/")
+
+
+def _obstacles_to_folder(output: str, folder: str) -> Iterator[str]:
+    """Yields any file on a disk where gwm needs a folder, and any link where it needs one that it will empty."""
     if not storage.is_local(output):
-        return None
+        return
+    is_temporary = any(folder in paths for paths in own_files.TEMPORARY.values())
     path = Path(output)
     for part in folder.rstrip("/").split("/"):
         path /= part
-        if path.is_file() or (path.is_symlink() and (is_temporary or not path.exists())):
-            return path.as_posix()
-    return None
+        is_unusable_link = path.is_symlink() and (is_temporary or not path.exists())
+        if path.is_file() or is_unusable_link:
+            yield path.as_posix()
 
 
 def delete_own_files(output: str, paths: Iterable[str]) -> None:

@@ -1,27 +1,26 @@
 """Refuses a job whose PNGs or videos, which are named after its inputs, would have the names of a user's files."""
 
-import re
 from collections.abc import Iterator
+from functools import partial
 
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
-from gwm.engine.progress import read_progress
 from gwm.formats import ownership
-from gwm.formats.names import CUTOUTS, file_url, owner, video_url
+from gwm.formats.names import CUTOUTS, file_url, may_be_own_png, video_url
 from gwm.formats.record import Naming, read_record
 from gwm.inputs.kinds import Source
 from gwm.io import storage
 from gwm.resume.to_do import MOST_KEPT, JobInputs
 
 SUFFIXES = (".png", ".mp4", ".mov")
-PROGRESS = re.compile(r"progress(-\d+-of-\d+)?\.json")
+"""The suffixes of the files that are named after inputs."""
 
 
 def check_files_of_inputs(job: Job[SegmentConfig], inputs: JobInputs) -> None:
     """Raises InTheWayError if a user's file has the name of a mask, overlay or cut-out that the job would write.
 
-    It leaves out two cases, in which such a file is kept and named when the job reaches it: a very large output, and
-    the PNGs of an interrupted run, which look like a user's until their masks are computed again.
+    Two cases are left until the job reaches the file, which is then kept and named. One is a very large output. The
+    other is a PNG that may be gwm's from an interrupted run, as only computing its mask again can show.
     """
     output = job.output.url
     folders = {output: ".mp4"} if job.config.write_files else {}
@@ -34,23 +33,14 @@ def check_files_of_inputs(job: Job[SegmentConfig], inputs: JobInputs) -> None:
         return
     record = read_record(output)
     naming = record.naming if record else job.config.names or "full"
-    has_ended = _have_all_runs_ended(output)
     for source in inputs:
-        is_new = has_ended and not finished.knows(source.name)
         for url in _existing_files_of(source, folders, naming, existing):
             if record is None or url == source.url:
                 raise ownership.InTheWayError(url)
             if not url.endswith(".png"):
                 ownership.check_replaceable(url)
-            elif is_new and not owner(url):  # with names=stem, it may be the mask of another image
-                raise ownership.InTheWayError(url)
-
-
-def _have_all_runs_ended(output: str) -> bool:
-    """Whether an output's progress files show that the last run, and that of each part, has finished."""
-    names = (storage.relative(url, output) for url in storage.list_folder(output))
-    states = {read_progress(output, name).get("state") for name in names if PROGRESS.fullmatch(name)}
-    return states == {"finished"}
+            elif not finished.knows(source.name):
+                ownership.check_replaceable(url, partial(may_be_own_png, naming))
 
 
 def _existing_files_of(

@@ -36,6 +36,7 @@ def test_inputs_and_what_is_done_of_them_are_counted(flow: Dataset, tmp_path: Pa
     }  # none of the files can be opened
     assert describe(config) == found | {"units": {"done": 1, "quarantined": 1}}
     progress = {"inputs": 2, "input_units": 8, "units_done": 1, "seconds": 30.0}
+    progress |= {"command": "prepare", "state": "running", "done": 1}
     (tmp_path / "flow" / "progress.json").write_text(json.dumps(progress))
     left = {"units": {"done": 1, "quarantined": 1, "left": 12}, "seconds": 360}  # three inputs of four units
     assert describe(config) == found | left

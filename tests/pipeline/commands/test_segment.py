@@ -10,7 +10,6 @@ import numpy as np
 import pytest
 import ray
 
-import gwm_model
 from gwm.commands.segment import segment
 from gwm.common.errors import GwmError
 from gwm.common.placement import SegmentPlacement
@@ -21,6 +20,7 @@ from gwm.engine.workload import Workload
 from gwm.io import storage
 from gwm.media.pictures import encode_png
 from gwm_model.config import RefineConfig
+from gwm_model.models import segmenter as segmenter_kind
 
 
 @pytest.mark.parametrize(
@@ -65,7 +65,7 @@ def test_the_model_is_opened_once_and_the_inputs_are_listed_once(
     """In one process, as few photographs are done, with a report that shows them and their masks as files."""
     photographs, calls = tmp_path / "videos", Counter[str]()
     photographs.mkdir()
-    load_segmenter, list_details = gwm_model.load_segmenter, storage.list_details
+    load_segmenter, list_details = segmenter_kind.load, storage.list_details
 
     def load(*args: Any, **kwargs: Any) -> Any:
         calls["model"] += 1
@@ -76,7 +76,7 @@ def test_the_model_is_opened_once_and_the_inputs_are_listed_once(
         return list_details(url, **kwargs)
 
     monkeypatch.setattr(ray, "is_initialized", lambda: False)  # other tests may have started it
-    monkeypatch.setattr(gwm_model, "load_segmenter", load)
+    monkeypatch.setattr(segmenter_kind, "load", load)
     monkeypatch.setattr(storage, "list_details", list_files)
     config = segment_stages.config(write_files=True, report=ReportConfig(num_samples=4))
     for number, name in enumerate(("beach", "dog", "dog and cat")):

@@ -239,7 +239,8 @@ def test_evaluate_refuses_the_masks_of_replaced_inputs_and_counts_moved_ones_onc
     before = scores()
     inputs.change("moved")
     rerun()
-    (tmp_path / "scores/report.html").write_text("of earlier scores")
+    earlier_report = Path(__file__).parents[3] / "released/masks/report.html"
+    (tmp_path / "scores/report.html").write_bytes(earlier_report.read_bytes())
     assert scores() == before
     assert not (tmp_path / "scores/report.html").exists()
 
