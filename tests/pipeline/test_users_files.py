@@ -222,6 +222,25 @@ def test_without_the_guard_files_are_lost(
         check_each_name(project, names)
 
 
+@pytest.mark.parametrize(
+    "name",
+    [
+        "report.html",
+        "model/segmenter.json",
+        "new-scenes/images/scene-08.jpg",
+        "truth/Annotations/480p/scene-0/00000.png",
+    ],
+)
+def test_the_demo_names_a_file_that_is_in_its_way(
+    name: str, dinov2_weights: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    storage.write_bytes(mine := f"{tmp_path}/gwm-demo/{name}", b"mine")
+    assert main(["demo"]) == 1
+    assert f"{mine} is in the way" in capsys.readouterr().err
+    assert storage.read_bytes(mine) == b"mine"
+
+
 def test_a_link_where_gwm_needs_a_temporary_folder_is_refused(
     project_of: Callable[..., Project], tmp_path: Path
 ) -> None:

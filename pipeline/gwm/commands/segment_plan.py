@@ -17,6 +17,7 @@ from gwm.extras.adapt.example_files import OF_OBJECTS, read_examples
 from gwm.extras.adapt.own_model import check_examples, check_learned, decided_by_learning, learning_plan
 from gwm.extras.recordings.students.job import trains_per_camera
 from gwm.extras.recordings.tracks.job import workload_with_tracking
+from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.model import Model, check_finder, check_refinement
 from gwm.formats.record import read_record
@@ -74,6 +75,8 @@ def plan_segment(config: SegmentConfig, inputs: JobInputs | None = None) -> Segm
     kept_types, roi = inputs.kept_types(), RegionsOfInterest.given(config.decode)
     roi.check(inputs, config.decode, config.output)
     begun = Dataset.found(config.output)
+    if config.makes_model:
+        ownership.check_output(own_model(config), "adapt")
     contents = _contents(config, inputs, begun)
     model = _existing_model(config, inputs, has_served=begun is not None)
     job = job_with_model(config, inputs, model, contents)

@@ -80,6 +80,18 @@ def test_a_folder_of_a_labelling_tool_is_copied_from_and_never_changed(
     assert sorted(path.name for path in tool.iterdir()) == ["0.jpg", "0.txt"]
 
 
+def test_an_example_of_the_user_is_copied_aside_before_the_page_removes_it(
+    spotted_masks: Path, tmp_path: Path
+) -> None:
+    (folder := tmp_path / "examples").mkdir()
+    cv2.imwrite(str(folder / "0.png"), (np.mgrid[:160, :224][1] < 112) * np.uint8(255))
+    mine = (folder / "0.png").read_bytes()
+    session = open_session(ReviewConfig(masks=str(spotted_masks), examples=str(folder)))
+    session.forget(next(iter(session.examples)))
+    assert not (folder / "0.png").exists()
+    assert [copy.read_bytes() for copy in (folder / ".gwm_replaced").iterdir()] == [mine]
+
+
 def free_port() -> int:
     with socket.create_server(("127.0.0.1", 0)) as probe:
         return int(probe.getsockname()[1])
