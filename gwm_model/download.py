@@ -3,7 +3,8 @@
 import sys
 
 from gwm_model.config import BackboneConfig
-from gwm_model.detector.compact.network import BACKBONE
+from gwm_model.detector.compact.mobilenet import published_mobilenet
+from gwm_model.detector.compact.recipes import RESNET
 from gwm_model.errors import first_line
 from gwm_model.flow.raft_weights import downloaded_checkpoint
 from gwm_model.networks.hub import HUB_FILE, hub_file, published_dinov2
@@ -11,11 +12,12 @@ from gwm_model.postprocessing.sam import published_sam
 
 
 def main() -> None:
-    """Downloads DINOv2, SAM 2, ResNet-18 and both sizes of RAFT unless they are cached."""
+    """Downloads DINOv2, SAM 2, ResNet-18, MobileNetV3 and both sizes of RAFT unless they are cached."""
     try:
         published_dinov2(BackboneConfig().name)
         published_sam()
-        hub_file(f"timm/{BACKBONE}", HUB_FILE, "main")
+        hub_file(f"timm/{RESNET.backbone}", HUB_FILE, "main")
+        published_mobilenet()
         downloaded_checkpoint("raft_large", "DEFAULT")
         downloaded_checkpoint("raft_small", "DEFAULT")
     except OSError as error:

@@ -16,17 +16,23 @@ NEW_SCENE_FACTOR = 0.85
 """Objects in new scenes score lower than those in held-out frames of the training videos."""
 
 
-def calibrated_threshold(images: Sequence[ImageComparison], *, for_new_scenes: bool = False) -> float:
+def calibrated_threshold(
+    images: Sequence[ImageComparison], *, for_new_scenes: bool = False, highest: float = MAX_THRESHOLD
+) -> float:
     """Returns the score above which as many objects are found as there are true ones. Empty images count too."""
     scores = [match.score for image in images for match in match_boxes(image)]
-    return _threshold(scores, sum(image.num_true for image in images), for_new_scenes=for_new_scenes)
+    return _threshold(
+        scores, sum(image.num_true for image in images), for_new_scenes=for_new_scenes, highest=highest
+    )
 
 
-def _threshold(scores: Iterable[float], num_true: int, *, for_new_scenes: bool = False) -> float:
+def _threshold(
+    scores: Iterable[float], num_true: int, *, for_new_scenes: bool = False, highest: float = MAX_THRESHOLD
+) -> float:
     """Returns the threshold that keeps `num_true` of the scores, within its limits."""
     padded = [1.0, *sorted(scores, reverse=True), *[0.0] * (num_true + 1)]
     last_kept, first_dropped = padded[num_true : num_true + 2]
-    threshold = min((last_kept + first_dropped) / 2, MAX_THRESHOLD)
+    threshold = min((last_kept + first_dropped) / 2, highest)
     if for_new_scenes:
         threshold *= NEW_SCENE_FACTOR
     return round(max(threshold, MIN_THRESHOLD), 4)

@@ -1,6 +1,7 @@
-"""A compact detector as one ONNX graph, from an image of any size to its final boxes."""
+"""A compact detector in ONNX: as one graph from an image of any size to its final boxes, or as its bare network."""
 
 import json
+import math
 import warnings
 
 import torch
@@ -11,6 +12,8 @@ from torch.export import Dim
 from gwm_model.config import MIN_CONFIDENCE
 from gwm_model.detector.compact.boxes import as_maps, detect, in_image, levels_of
 from gwm_model.detector.compact.model import CompactDetector
+from gwm_model.detector.compact.network import HEAD_CHANNELS, INITIAL_SCORE_LOGIT, LOG_DISTANCE_RANGE, UNIT_PX
+from gwm_model.detector.compact.recipes import RESNET
 from gwm_model.detector.compact.scale import LEVEL_FACTOR, MULTIPLE_PX
 from gwm_model.extras.export import OPSET
 from gwm_model.inference.compact_predictor import CompactPredictor
@@ -29,10 +32,13 @@ class _Boxes(nn.Module):
         self.ids = nn.Buffer(torch.tensor([category.id for category in detector.classes]))
         self._pyramid = detector.pyramid
         self._threshold = detector.threshold
+        self._separates_classes = detector.separates_classes
 
     def forward(self, pixels: Float[Tensor, "1 3 H W"], input_xy: Tensor, image_xy: Tensor) -> list[Tensor]:
         levels = [as_maps(self.network(level))[0] for level in levels_of(pixels, self._pyramid.num_levels)]
-        found = detect(levels, self._pyramid, self._threshold, MIN_CONFIDENCE)
+        found = detect(
+            levels, self._pyramid, self._threshold, MIN_CONFIDENCE, separates_classes=self._separates_classes
+        )
         outputs = [in_image(found.boxes, input_xy, image_xy), found.confidences]
         if len(self.ids):
             outputs.append(self.ids[found.class_indices])
@@ -65,7 +71,8 @@ def export_compact_onnx(detector: CompactDetector) -> bytes:
     for node in program.model.graph.all_nodes():
         node.metadata_props.clear()  # stack traces, with the paths of this machine
     network = program.model_proto
-    resizing = resizing_graph(detector.pyramid.side_px, network.ir_version)
+    is_exact = detector.network.recipe == RESNET  # its graph is released with exactly the job's boxes
+    resizing = resizing_graph(detector.pyramid.side_px, network.ir_version, is_exact=is_exact)
     resizing = onnx.compose.add_prefix(resizing, "resizing/", rename_inputs=False)
     model = onnx.compose.merge_models(resizing, network, [(f"resizing/{name}", name) for name in inputs])
     if detector.classes:
@@ -76,3 +83,38 @@ def export_compact_onnx(detector: CompactDetector) -> bytes:
 def onnx_file(finder: CompactPredictor) -> bytes:
     """Returns the .onnx file of a finder's detector."""
     return export_compact_onnx(finder.detector)
+
+
+def onnx_network_file(finder: CompactPredictor) -> bytes:
+    """Returns a light detector's bare network, from resized `pixels` to maps, in operators that most runtimes have.
+
+    The maps are the `distances` of `Cells`, their calibrated `confidences`, and their `class_logits`.
+    """
+    from gwm_model.detector.compact.onnx_network import GraphWriter, write_network
+
+    network = finder.detector.network.fused()
+    graph = GraphWriter()
+    output, _ = write_network(graph, network, "pixels")
+
+    def channels(start: int, stop: int, name: str = "") -> str:
+        bounds = (graph.constant(torch.tensor([value])) for value in (start, stop, 1))
+        return graph.node("Slice", output, *bounds, name=name)
+
+    def number(value: float) -> str:
+        return graph.constant(torch.tensor(float(value)))
+
+    num_distances = HEAD_CHANNELS[0]
+    log_distances = graph.node("Clip", channels(0, num_distances), *map(number, LOG_DISTANCE_RANGE))
+    graph.node("Mul", graph.node("Exp", log_distances), number(UNIT_PX), name="distances")
+    # Calibration scales the odds, which shifts the logits.
+    shift = INITIAL_SCORE_LOGIT + _logit(MIN_CONFIDENCE) - _logit(finder.detector.threshold)
+    logits = graph.node("Add", channels(num_distances, num_distances + 1), number(shift))
+    graph.node("Sigmoid", logits, name="confidences")
+    channels(sum(HEAD_CHANNELS), network.head.out_channels, name="class_logits")
+    depths = {"distances": num_distances, "confidences": 1, "class_logits": max(1, len(finder.classes))}
+    model = graph.model({"pixels": [1, 3, "H", "W"]}, {name: [1, depths[name], "h", "w"] for name in depths})
+    return bytes(model.SerializeToString())
+
+
+def _logit(probability: float) -> float:
+    return math.log(probability / (1 - probability))

@@ -1,8 +1,8 @@
-"""`AreaResizer` as an ONNX graph that gives exactly the same pixels.
+"""`AreaResizer` as an ONNX graph, in a cheap form and in one that gives exactly the same pixels.
 
-ONNX's own `Resize` rounds some pixels differently from Pillow. In a crowd, that is enough to change which boxes are
-suppressed. So the graph does what Pillow does: it resizes the width and then the height, each with a triangular filter
-whose weights are fixed-point numbers. Their sums are exact in float64.
+The cheap form is ONNX's own antialiased `Resize`, which rounds some pixels differently from Pillow. In a crowd, that
+can change which boxes are suppressed. The exact form does what Pillow does: it resizes the width and then the height,
+each with a triangular filter whose weights are fixed-point numbers. Their sums are exact in float64.
 """
 
 import onnx.inliner
@@ -14,6 +14,21 @@ from gwm_model.extras.export import OPSET
 FIXED_POINT_UNIT = 2**22
 """Pillow rounds each weight to a whole number of parts, of which this many make 1."""
 
+CHEAP_RESIZE = """
+    input_hw = Cast <to = 7> (input_sides)
+    input_rows = Resize <mode = "linear", antialias = 1, axes = [0, 1]> (image, , , input_hw)
+"""
+EXACT_RESIZE = """
+    height = Gather (sides, first)
+    width = Gather (sides, second)
+    input_height = Gather (input_sides, first)
+    input_width = Gather (input_sides, second)
+
+    columns = Transpose <perm = [1, 0, 2]> (image)
+    input_columns = gwm.ResizeRows (columns, width, input_width)
+    rows = Transpose <perm = [1, 0, 2]> (input_columns)
+    input_rows = gwm.ResizeRows (rows, height, input_height)
+"""
 RESIZING = """
 <ir_version: {ir_version}, opset_import: ["" : {opset}, "gwm" : 1]>
 resizing (uint8[height, width, 3] image) => (float[1, 3, ?, ?] pixels, float[2] input_xy, float[2] image_xy)
@@ -33,15 +48,7 @@ resizing (uint8[height, width, 3] image) => (float[1, 3, ?, ?] pixels, float[2] 
     whole_steps = Round (steps)
     rounded_sides = Mul (whole_steps, step)
     input_sides = Max (rounded_sides, step)
-    height = Gather (sides, first)
-    width = Gather (sides, second)
-    input_height = Gather (input_sides, first)
-    input_width = Gather (input_sides, second)
-
-    columns = Transpose <perm = [1, 0, 2]> (image)
-    input_columns = gwm.ResizeRows (columns, width, input_width)
-    rows = Transpose <perm = [1, 0, 2]> (input_columns)
-    input_rows = gwm.ResizeRows (rows, height, input_height)
+{resize}
     planes = Transpose <perm = [2, 0, 1]> (input_rows)
     batch = Unsqueeze (planes, batch_axis)
     pixels = Cast <to = 1> (batch)
@@ -104,11 +111,12 @@ ResizeRows (rows, length, new_length) => (new_rows)
 """
 
 
-def resizing_graph(side_px: int, ir_version: int) -> onnx.ModelProto:
+def resizing_graph(side_px: int, ir_version: int, *, is_exact: bool) -> onnx.ModelProto:
     """Returns the graph from an image to the network's input, and the width and height of that and of the image."""
     text = RESIZING.format(
         ir_version=ir_version,
         opset=OPSET,
+        resize=EXACT_RESIZE if is_exact else CHEAP_RESIZE,
         side_px=side_px,
         max_zoom=MAX_ENLARGEMENT,
         step_px=MULTIPLE_PX,

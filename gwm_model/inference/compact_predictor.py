@@ -1,6 +1,6 @@
 """The predictor of a compact detector, which runs its network on each level of an image pyramid."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Self
@@ -16,7 +16,8 @@ from gwm_model.detector.compact.boxes import as_maps, levels_of
 from gwm_model.detector.compact.familiarity import judged_within_regions
 from gwm_model.detector.compact.masks import CompactOutput
 from gwm_model.detector.compact.model import CompactDetector
-from gwm_model.detector.compact.network import STRIDE_PX, CompactNetwork
+from gwm_model.detector.compact.network import STRIDE_PX, Cells, CompactNetwork
+from gwm_model.detector.compact.recipes import LIGHT
 from gwm_model.detector.compact.scale import MULTIPLE_PX, AreaResizer, Pyramid
 from gwm_model.detector.interface import DetectorOutput
 from gwm_model.detector.objects import Category
@@ -28,10 +29,10 @@ from gwm_model.stills import Downscaler
 
 WINDOW_PX = 2048
 """A larger image passes the network in windows of this side, which bounds its memory."""
-MARGIN_PX = 144
-"""The context around a window. It covers the network's receptive field, so that windows change no result."""
 BATCH_PIXELS = {"cpu": 2**18, "cuda": 2**24}
 """The most pixels in a batch of several images: what suits a core's cache, and a share of a GPU's memory."""
+
+Network = Callable[[Tensor], Cells]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -41,6 +42,8 @@ class CompactPredictor(Predictor):
     detector: CompactDetector
     network: CompactNetwork
     """The detector's network; after `to`, a copy with fused layers on the device."""
+    onnx_network: Network | None = None
+    """After `to`, a light network in ONNX Runtime, if the device is the CPU. It computes in float32."""
 
     @staticmethod
     def of(detector: CompactDetector, device: str = "cpu") -> "CompactPredictor":
@@ -49,7 +52,9 @@ class CompactPredictor(Predictor):
 
     def to(self, device: str) -> Self:
         """Returns a predictor with its own fused network on a device."""
-        return replace(self, network=self.detector.network.fused().to(device))
+        network = self.detector.network.fused().to(device)
+        suits_onnx = network.recipe == LIGHT and torch.device(device).type == "cpu"
+        return replace(self, network=network, onnx_network=_in_onnx_runtime(network) if suits_onnx else None)
 
     @property
     def pyramid(self) -> Pyramid:
@@ -101,6 +106,14 @@ class CompactPredictor(Predictor):
                 self.progress(len(of_batch))
         return [outputs[index] for index in range(len(pixels))]
 
+    def cells(self, images: Shaped[Tensor, "B 3 H W"]) -> Cells:
+        """Runs the bare network on a batch that is on its device."""
+        if self.onnx_network and self.precision != "bfloat16":
+            return self.onnx_network(images)
+        with autocast(self.device, self.precision):
+            cells: Cells = self.network(images)
+        return cells
+
     def _run_indices(self, images: Sequence[np.ndarray], indices: Sequence[int]) -> dict[int, CompactOutput]:
         batch = torch.from_numpy(np.stack([images[index] for index in indices]))
         outputs = (output for part in in_halves(batch, self._run_batch) for output in part)
@@ -121,6 +134,7 @@ class CompactPredictor(Predictor):
                 classes=self.detector.classes,
                 embedding=embedding.numpy(),
                 is_unfamiliar=self._is_unfamiliar(embedding),
+                separates_classes=self.detector.separates_classes,
             )
             for index, embedding in enumerate(embeddings[0])
         ]
@@ -129,13 +143,13 @@ class CompactPredictor(Predictor):
         self, images: Shaped[Tensor, "B 3 H W"]
     ) -> tuple[Float[Tensor, "B 9 h w"], Float[Tensor, "B E"]]:
         """Returns the maps and the embeddings of one level, on the CPU."""
+        context_px = self.network.recipe.margin_px
         strips = []
         embeddings = []
-        for rows, kept_rows in _windows(images.shape[2]):
+        for rows, kept_rows in _windows(images.shape[2], context_px):
             strip = []
-            for columns, kept_columns in _windows(images.shape[3]):
-                with autocast(self.device, self.precision):
-                    cells = self.network(images[:, :, rows, columns])
+            for columns, kept_columns in _windows(images.shape[3], context_px):
+                cells = self.cells(images[:, :, rows, columns])
                 strip.append(as_maps(cells)[:, :, kept_rows, kept_columns].cpu())
                 embeddings.append(cells.embedding)
             strips.append(torch.cat(strip, 3))
@@ -146,9 +160,18 @@ class CompactPredictor(Predictor):
         return scenes is not None and float((scenes @ embedding).max()) < self.detector.min_resemblance
 
 
-def _windows(length_px: int) -> Iterator[tuple[slice, slice]]:
+def _in_onnx_runtime(network: CompactNetwork) -> Network | None:
+    """Returns a fused light network in ONNX Runtime, or None if that is not installed."""
+    try:
+        from gwm_model.detector.compact.onnx_network import OnnxNetwork
+    except ImportError:
+        return None
+    return OnnxNetwork(network)
+
+
+def _windows(length_px: int, context_px: int) -> Iterator[tuple[slice, slice]]:
     """Divides one side of an image; yields each window's pixels with their margins, and its cells without them."""
     for start in range(0, length_px, WINDOW_PX):
-        margin_px = min(start, MARGIN_PX)
+        margin_px = min(start, context_px)
         cells = slice(margin_px // STRIDE_PX, (margin_px + WINDOW_PX) // STRIDE_PX)
-        yield slice(start - margin_px, start + WINDOW_PX + MARGIN_PX), cells
+        yield slice(start - margin_px, start + WINDOW_PX + context_px), cells

@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from gwm_model.config import COMPACT_KEY
+from gwm_model.detector.compact.recipes import LIGHT
 from gwm_model.detector.compact.scale import Pyramid
 from gwm_model.models.interface import Capabilities
 
@@ -14,10 +15,13 @@ if TYPE_CHECKING:  # it imports torch
 
 def capabilities(description: Mapping[str, Any]) -> Capabilities:
     """Returns what a compact detector can do."""
+    exporters = {"onnx": "gwm_model.extras.export_compact:onnx_file"}
+    if description[COMPACT_KEY].get("network") == LIGHT.name:
+        exporters["onnx_network"] = "gwm_model.extras.export_compact:onnx_network_file"
     return Capabilities(
         name="a compact detector",
         own_scale=Pyramid(**description[COMPACT_KEY]["pyramid"]),
-        exporters={"onnx": "gwm_model.extras.export_compact:onnx_file"},
+        exporters=exporters,
     )
 
 

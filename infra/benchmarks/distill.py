@@ -3,7 +3,8 @@
     python infra/benchmarks/distill.py WORK PART [SET ...] [--seed 0] [--options max_frames=640 ...]
 
 The parts are unlabelled, examples, classes and speed. The inputs are a set's videos and its stills, without their
-boxes. WORK is as in objects.py, whose teachers are reused, and an interrupted run goes on.
+boxes. WORK is as in objects.py, whose teachers are reused, and an interrupted run goes on. With
+--options use_teacher=false, the parts with examples measure the light network.
 """
 
 import argparse
@@ -17,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import cv2
+import psutil
 import torch
 from new_scenes import PAIRS
 from objects import FIELDS, TRAINED_ON, Runs, folder_of, show
@@ -24,7 +26,6 @@ from quality import gwm
 
 from gwm.formats.model import Model
 from gwm_model.inference.compact_predictor import CompactPredictor
-from gwm_model.networks.precision import autocast
 
 SETS = {
     "unlabelled": ("thermal", "highways", "pigs", "cattle"),
@@ -53,15 +54,26 @@ def summary_of(output: Path) -> dict[str, Any]:
     return dict(json.loads((output / "summary.json").read_text()))
 
 
+def cpu_seconds() -> float:
+    """Returns the CPU time of this process and of its children, among them the sandboxes that still run."""
+    process = psutil.Process()
+    return sum(sum(each.cpu_times()[:4]) for each in (process, *process.children(recursive=True)))
+
+
 def distilled(runs: Runs, part: str, name: str, options: Sequence[str]) -> dict[str, Path]:
-    """Returns the folders of a teacher and of its detector."""
+    """Returns the folders of a detector and of any teacher, and prints the CPU time of a new detector."""
     output = runs.folder / "-".join(["detector", name, part, *options]).replace("=", "-")
     if part == "unlabelled":
         source = f"model={runs.model(TRAINED_ON.get(name, name))}"
     else:
         source = f"examples={folder_of(name) / ('examples-classes.json' if part == 'classes' else 'examples.json')}"
+    is_new = not output.exists()
+    began_s = cpu_seconds()
     gwm("distill", inputs_of(runs, name), output, source, f"seed={runs.seed}", *options)
-    return {"teacher": Path(summary_of(output)["teacher"]), "detector": output}
+    if is_new:
+        show(f"{name}: CPU seconds", [cpu_seconds() - began_s])
+    teacher = summary_of(output)["teacher"]
+    return {"teacher": Path(teacher), "detector": output} if teacher else {"detector": output}
 
 
 def quality(name: str, truth: Path, models: dict[str, Path]) -> None:
@@ -98,11 +110,11 @@ def speed(name: str, models: dict[str, Path]) -> None:
         print(f"{name}, {role}, {summary['images']} frames: {summary['seconds']}")
     finder = CompactPredictor.of(Model.open(str(models["detector"])).compact_detector())
     pixels = torch.tensor(finder.downscaler(cv2.VideoCapture(str(video)).read()[1]))[None].permute(0, 3, 1, 2)
-    with torch.inference_mode(), autocast(finder.device, "auto"):
-        finder.network(pixels)
+    with torch.inference_mode():
+        finder.cells(pixels)
         began_s = time.perf_counter()
         for _ in range(BARE_PASSES):
-            finder.network(pixels)
+            finder.cells(pixels)
     seconds["bare network"] = (time.perf_counter() - began_s) / BARE_PASSES
     show(f"{name}, ms a frame: {', '.join(seconds)}", [1000 * value for value in seconds.values()])
 

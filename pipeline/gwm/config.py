@@ -486,6 +486,11 @@ class DistillConfig:
     examples: str | None = None
     """Boxes or instance masks of a few images, in COCO, YOLO, Pascal VOC or LabelMe files. The teacher is first fitted
     to them, and the detector learns their classes."""
+    use_teacher: bool = True
+    """With false, a light network learns from `examples` alone. It trains and runs several times as fast."""
+    keep_empty: bool = False
+    """Train on the examples without any box as background, also if they are the majority. By default, so many count as
+    not labelled, because labelling tools export all images of a task."""
     classes: tuple[str, ...] = ()
     """The categories of `examples` and `validation` to find, by name; by default all. The others are background."""
     validation: str | None = None
@@ -496,11 +501,13 @@ class DistillConfig:
     device: Device = "auto"
     """Where the networks run: auto uses GPUs if there are any; cpu or cuda forces the choice."""
     max_frames: int = 64
-    """The most images and frames that the teacher labels. They are spread over the videos and folders."""
+    """The most images and frames that the teacher labels. They are spread over the videos and folders. Without a
+    teacher, they only tell the detector which scenes to expect."""
     tiles: int | None = None
     """The teacher looks at N x N tiles of each image, as in gwm segment; by default as many as it was trained with."""
     num_steps: int = 0
-    """0 takes 800 steps for up to 64 labelled images, and grows with the square root of their number."""
+    """0 takes 800 steps for up to 64 labelled images, and grows with the square root of their number. Without a
+    teacher, it takes at least 600, and grows with the square root of the examples' area."""
     batch_size: int = 8
     """The crops of one step: divided over the workers."""
     num_workers: int = 1
@@ -714,7 +721,7 @@ class ExportConfig:
     format: str
     """For masks: cutouts, web_cutouts, coco, png, webdataset, davis, youtube_vos, prompts, youtube_vis, yolo,
     yolo_boxes, label_studio, cvat, images, counts, videos, events, tracks, objects, mot, cvat_mot; for flow:
-    flo, kitti; for models: torch_export, onnx."""
+    flo, kitti; for models: torch_export, onnx, onnx_network."""
     masks: str | None = None
     """A mask dataset written by gwm segment."""
     flow: str | None = None
@@ -725,8 +732,8 @@ class ExportConfig:
     """The images or videos of the masks, if they have moved since gwm segment read them; or a list of some of them, to
     export only these."""
     output: str
-    """A file for coco, youtube_vis, label_studio, cvat, prompts, torch_export and onnx, and a .csv or .parquet file for
-    counts, videos, events, tracks and objects; a folder or bucket prefix for the others."""
+    """A file for coco, youtube_vis, label_studio, cvat, prompts, torch_export, onnx and onnx_network, and a .csv or
+    .parquet file for counts, videos, events, tracks and objects; a folder or bucket prefix for the others."""
     min_quality: float = 0.0
     """Masks of a lower quality, which is their sharpness from 0 to 1, are left out."""
     min_object_score: float | None = None

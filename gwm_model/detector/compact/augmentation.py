@@ -7,7 +7,8 @@ import numpy as np
 
 from gwm_model.detector.augmentation import random_factor
 from gwm_model.detector.compact.pieces import Piece
-from gwm_model.detector.labels.image import LabelledImage
+from gwm_model.detector.compact.recipes import Recipe
+from gwm_model.detector.labels.image import UNKNOWN_CLASS, LabelledImage
 from gwm_model.images import Image
 from gwm_model.postprocessing.boxes import area, centre, intersections
 
@@ -55,14 +56,22 @@ def random_crop(piece: Piece, side_px: int, target: int | None, random: np.rando
     is_kept = area(visible) > AUGMENTATION.min_visible_share * area(boxes)
     ignored = (source.ignored * np.tile(zoom, 2) - np.tile(origin, 2)).clip(0, side_px)
     ignored = np.concatenate([ignored, visible[~is_kept]])
-    crop = replace(
+    return replace(
         source,
         image=cv2.warpAffine(source.image, matrix, (side_px, side_px), borderValue=PADDING),
         objects=cv2.warpAffine(source.objects, matrix, (side_px, side_px), flags=cv2.INTER_NEAREST),
         boxes=visible,
         ignored=ignored[area(ignored) > 0],
     ).only(is_kept)
-    return crop.mirrored() if random.random() < 0.5 else crop
+
+
+def randomly_mirrored(crop: LabelledImage, recipe: Recipe, random: np.random.Generator) -> LabelledImage:
+    """Mirrors half of all crops. A mirror image may be of another class, as a left hand is of a right one."""
+    if random.random() >= 0.5:
+        return crop
+    if recipe.separates_classes:
+        crop = replace(crop, classes=np.full_like(crop.classes, UNKNOWN_CLASS))
+    return crop.mirrored()
 
 
 def pasted(crop: LabelledImage, donor: LabelledImage, random: np.random.Generator) -> LabelledImage:

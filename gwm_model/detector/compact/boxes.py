@@ -20,7 +20,9 @@ from gwm_model.detector.settings import calibrated_confidence
 
 LOWEST_CONFIDENCE = 0.04
 NMS_IOU = 0.45
-"""Boxes suppress each other whatever their classes. A small object on a large one has a low IoU with it, and stays."""
+"""Boxes with a higher IoU suppress each other. A small object on a large one has a low IoU with it, and stays."""
+ACROSS_CLASSES_IOU = 0.7
+"""Where classes are separated, boxes of different classes count as one object only above this IoU."""
 AVERAGED_RADIUS = 3
 AVERAGED_IOU = 0.7
 """A box that is kept is averaged with those of the cells within that radius which have this IoU with it."""
@@ -59,7 +61,12 @@ def as_maps(cells: Cells) -> Float[Tensor, "B 9 h w"]:
 
 
 def detect(
-    levels: Sequence[Float[Tensor, "9 _ _"]], pyramid: Pyramid, threshold: float, min_confidence: float
+    levels: Sequence[Float[Tensor, "9 _ _"]],
+    pyramid: Pyramid,
+    threshold: float,
+    min_confidence: float,
+    *,
+    separates_classes: bool = False,
 ) -> Detections:
     """Returns the boxes in the maps of one image, the most confident first. `threshold` is the detector's."""
     by_level = []
@@ -69,7 +76,9 @@ def detect(
         suits_level = torch.maximum(left + right, top + bottom) >= pyramid.shortest_px(level)
         is_candidate = (confidences >= max(min_confidence, LOWEST_CONFIDENCE)) & suits_level
         rows, columns = is_candidate.nonzero().unbind(1)
-        winners = nms(_boxes_at(maps, rows, columns), confidences[rows, columns], NMS_IOU)
+        boxes = _boxes_at(maps, rows, columns)
+        classes = maps[CLASS_INDEX][rows, columns] if separates_classes else None
+        winners = _unsuppressed(boxes, confidences[rows, columns], classes)
         rows = rows[winners]
         columns = columns[winners]
         by_level.append(
@@ -81,8 +90,18 @@ def detect(
             )
         )
     found = Detections(*map(torch.cat, zip(*by_level, strict=True)))
-    kept = nms(found.boxes, found.confidences, NMS_IOU)
+    kept = _unsuppressed(found.boxes, found.confidences, found.class_indices if separates_classes else None)
     return Detections(*(values[kept] for values in found))
+
+
+def _unsuppressed(boxes: Float[Tensor, "N 4"], confidences: Tensor, classes: Tensor | None) -> Tensor:
+    """Returns the indices of the boxes that non-maximum suppression keeps, the most confident first."""
+    if classes is None:
+        return torch.as_tensor(nms(boxes, confidences, NMS_IOU))
+    # Each class moves to a place of its own. The padding gives an empty image a maximum.
+    spacing = 2 * F.pad(boxes.flatten().abs(), (0, 1)).max()
+    kept: Tensor = nms(boxes + spacing * classes[:, None], confidences, NMS_IOU)
+    return kept[nms(boxes[kept], confidences[kept], ACROSS_CLASSES_IOU)]
 
 
 def _boxes_at(maps: Float[Tensor, "9 h w"], rows: Tensor, columns: Tensor) -> Float[Tensor, "... 4"]:

@@ -12,6 +12,8 @@ from gwm_model.detector.calibration import calibrated_threshold
 from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.metrics import ImageComparison
 
+MAX_WITHOUT_TEACHER = 0.85
+"""The highest threshold without a teacher. No doubtful label then lowers the scores of look-alikes."""
 FAMILIAR_DISTANCE = 0.05
 """An image within this cosine distance of a training image is always familiar."""
 HELD_OUT_QUANTILE = 0.95
@@ -30,6 +32,16 @@ def choose_threshold(
         images for images in (pseudo_labelled, examples) if any(image.num_true for image in images)
     ]
     return round(mean(map(calibrated_threshold, with_objects)), 4) if with_objects else MIN_CONFIDENCE
+
+
+def threshold_from_examples(unseen: Sequence[ImageComparison], learned: Sequence[ImageComparison]) -> float:
+    """Returns the threshold of a detector without a teacher: the one that gives the count of the unseen examples.
+
+    Args:
+        unseen: the examples that were left out at first, with the objects that the network found in them then.
+        learned: all examples, with the objects of the final network. They decide only if no example was left out.
+    """
+    return calibrated_threshold(unseen or learned, for_new_scenes=not unseen, highest=MAX_WITHOUT_TEACHER)
 
 
 def with_scenes(

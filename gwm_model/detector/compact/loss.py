@@ -10,15 +10,20 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from gwm_model.detector.compact.network import STRIDE_PX, Cells
+from gwm_model.detector.compact.recipes import RESNET, Recipe
 from gwm_model.detector.labels.image import UNKNOWN_CLASS, LabelledImage
 from gwm_model.detector.loss import enclosed_area, intersection_and_union
 from gwm_model.images import resize_map
-from gwm_model.postprocessing.boxes import centre, size
+from gwm_model.postprocessing.boxes import Boxes, area, centre, intersections, size
 
 CENTRE_RADIUS = 0.25
 """The cells within this share of a box's sides from its centre predict it."""
 MIN_RADIUS_PX = 0.8 * STRIDE_PX
 """With this radius, even the smallest box has a cell."""
+NESTED_SHARE = 0.8
+"""An object lies on a larger one whose box holds this share of its own."""
+MAX_REMOTENESS = 3.2
+"""An object's cells may give way to another up to this far from its centre, in squared radii. Its sides are at 4."""
 MAX_OBJECT_WEIGHT = 6
 """An object counts for at most so many cells in the score's loss. Otherwise a few large false labels dominate it."""
 MIN_SCORE_TARGET = 0.1
@@ -47,9 +52,10 @@ class Batch(NamedTuple):
     """The inverse of the size of the object that a cell shows, or 0."""
 
     @staticmethod
-    def of(crops: Sequence[LabelledImage]) -> "Batch":
+    def of(crops: Sequence[LabelledImage], recipe: Recipe = RESNET) -> "Batch":
         """Computes the targets of some crops of one size."""
-        stacked = (torch.from_numpy(np.stack(arrays)) for arrays in zip(*map(_targets, crops), strict=True))
+        targets = [_targets(crop, recipe) for crop in crops]
+        stacked = (torch.from_numpy(np.stack(arrays)) for arrays in zip(*targets, strict=True))
         return Batch(*(tensor.float() if tensor.dtype == torch.float64 else tensor for tensor in stacked))
 
     def to(self, device: torch.device) -> "Batch":
@@ -63,7 +69,24 @@ def _is_in_any(points: np.ndarray, boxes: np.ndarray, margin_px: float = 0.0) ->
     return np.asarray(((x > left) & (x < right) & (y > top) & (y < bottom)).any(1))
 
 
-def _targets(crop: LabelledImage) -> tuple[np.ndarray, ...]:
+def _around_nested(remoteness: Float[np.ndarray, "P N"], points: np.ndarray, boxes: Boxes) -> np.ndarray:
+    """Moves the cells of each object out of the boxes of those that lie on it; returns the new remoteness.
+
+    If the cells of two objects touched, those between them would predict a third box that is a mixture of both.
+    """
+    areas = area(boxes)
+    lies_on = (intersections(boxes, boxes) > NESTED_SHARE * areas[:, None]) & (areas[:, None] < areas)
+    moved = remoteness.copy()
+    for carrier in np.flatnonzero(lies_on.any(0)):
+        own = remoteness[:, carrier]
+        is_free = (own < MAX_REMOTENESS) & ~_is_in_any(points, boxes[lies_on[:, carrier]])
+        if is_free.any() and not is_free[own < 1].all():
+            nearest_free = np.sort(own[is_free])[: np.count_nonzero(own < 1)]
+            moved[:, carrier] = np.where(is_free, own / np.nextafter(nearest_free[-1], np.inf), np.inf)
+    return moved
+
+
+def _targets(crop: LabelledImage, recipe: Recipe) -> tuple[np.ndarray, ...]:
     """Returns one crop's values for the fields of `Batch`."""
     grid = [side // STRIDE_PX for side in crop.size_px]
     points = (np.indices(grid)[::-1].reshape(2, -1).T + 0.5) * STRIDE_PX
@@ -73,6 +96,8 @@ def _targets(crop: LabelledImage) -> tuple[np.ndarray, ...]:
     certainties = np.concatenate([[1.0], crop.certainties])
     radii = np.maximum(CENTRE_RADIUS * (boxes[:, 2:] - boxes[:, :2]), MIN_RADIUS_PX)
     remoteness = np.square((points[:, None] - centre(boxes)) / radii).sum(2)
+    if recipe.separates_classes:
+        remoteness = _around_nested(remoteness, points, boxes)
     is_near = remoteness.min(1) < 1
     # Where the centres of two objects meet, the cells go to the more certain one, or to the smaller, which has few.
     nearest = np.where(remoteness < 1, (1 + remoteness) * size(boxes) / certainties, np.inf).argmin(1)

@@ -51,6 +51,7 @@ class CompactOutput:
     embedding: Float[np.ndarray, " E"]
     is_unfamiliar: bool
     """Whether the image is unlike all that the detector was trained on."""
+    separates_classes: bool = False
 
     def decode(self, request: DecodingRequest) -> list[Instance]:
         """Returns the image's objects, the most confident first. No pixel belongs to two of them."""
@@ -68,7 +69,8 @@ class CompactOutput:
     def _candidates(self, request: DecodingRequest) -> list[_Candidate]:
         """Returns the boxes that are asked for or have the default confidence, if their centres are watched."""
         lowest = min(request.min_confidence, MIN_CONFIDENCE)
-        found = detect([*map(torch.tensor, self.levels)], self.pyramid, self.threshold, lowest)
+        levels = [*map(torch.tensor, self.levels)]
+        found = detect(levels, self.pyramid, self.threshold, lowest, separates_classes=self.separates_classes)
         boxes = in_image(found.boxes, torch.tensor(self.input_px[::-1]), torch.tensor(request.size_px[::-1]))
         columns = found.confidences.tolist(), found.class_indices.tolist(), found.levels.tolist()
         candidates = [*map(_Candidate, map(Box._make, boxes.int().tolist()), *columns)]

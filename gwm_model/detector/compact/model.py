@@ -14,6 +14,7 @@ from torch import Tensor
 
 from gwm_model.config import COMPACT_KEY, CONFIG_FILE, MIN_CONFIDENCE, WEIGHTS_FILE, require
 from gwm_model.detector.compact.network import CompactNetwork
+from gwm_model.detector.compact.recipes import RECIPES, RESNET
 from gwm_model.detector.compact.scale import Pyramid
 from gwm_model.detector.objects import Category
 from gwm_model.errors import first_line
@@ -45,6 +46,11 @@ class CompactDetector:
     def __post_init__(self) -> None:
         require(0 < self.threshold < 1, "the threshold must lie between 0 and 1")
 
+    @property
+    def separates_classes(self) -> bool:
+        """Whether it keeps overlapping boxes that are of different classes."""
+        return bool(self.classes) and self.network.recipe.separates_classes
+
     def save_pretrained(self, folder: Path | str) -> None:
         """Writes the weights and their description into an existing folder."""
         tensors = self.network.state_dict()
@@ -60,6 +66,7 @@ class CompactDetector:
         return {
             "format_version": FORMAT_VERSION,
             COMPACT_KEY: {
+                "network": self.network.recipe.name,
                 "pyramid": asdict(self.pyramid),
                 "threshold": self.threshold,
                 "min_resemblance": self.min_resemblance,
@@ -76,13 +83,15 @@ def load_compact_detector(folder: Path) -> CompactDetector:
     try:
         description = json.loads((folder / CONFIG_FILE).read_text())
         require(description["format_version"] == FORMAT_VERSION, "a later version of gwm has written it")
+        settings = description[COMPACT_KEY]
+        name = settings.get("network", RESNET.name)
+        require(name in RECIPES, f"its network, {name}, needs a later version of gwm")
         classes = tuple(Category(int(entry["id"]), str(entry["name"])) for entry in description["classes"])
         weights = load_file(folder / WEIGHTS_FILE)
         scenes = weights.pop(SCENES, None)
         with torch.random.fork_rng([]):  # the initial weights must not use up the caller's random numbers
-            network = CompactNetwork(max(1, len(classes)))
+            network = CompactNetwork(max(1, len(classes)), recipe=RECIPES[name])
         network.load_state_dict(weights)
-        settings = description[COMPACT_KEY]
         return CompactDetector(
             network=network.eval(),
             pyramid=Pyramid(**settings["pyramid"]),

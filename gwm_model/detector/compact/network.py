@@ -1,5 +1,6 @@
-"""The compact detector's network: three stages of a ResNet-18, a feature pyramid, and one dense head at stride 4."""
+"""The compact detector's network: a backbone down to stride 16, a feature pyramid, and one dense head at stride 4."""
 
+from collections.abc import Sequence
 from copy import deepcopy
 from itertools import pairwise
 from typing import NamedTuple
@@ -11,18 +12,18 @@ from torch.nn import functional as F
 from torch.nn.utils import fuse_conv_bn_eval
 
 from gwm_model.config import BackboneConfig
+from gwm_model.detector.compact.mobilenet import MobileNet, pretrained_mobilenet
+from gwm_model.detector.compact.recipes import LIGHT, RESNET, Recipe
 from gwm_model.networks.backbone import create_network
 from gwm_model.networks.dinov2 import MEAN, STD
 
-BACKBONE = "resnet18.a1_in1k"
-FROZEN_LAYERS = ("conv1", "bn1", "layer1")
-"""These keep their pretrained weights, which saves a third of a training step."""
-CHANNELS = 64
 STRIDE_PX = 4
 UNIT_PX = 16
 """The unit in which the head predicts distances."""
 LOG_DISTANCE_RANGE = (-4.0, 3.5)
 INITIAL_SCORE_LOGIT = -3.5
+HEAD_CHANNELS = (4, 1, 1, 2)
+"""The head's outputs for distances, score, mask and offsets. One for each class follows."""
 
 
 class Cells(NamedTuple):
@@ -41,26 +42,55 @@ class Cells(NamedTuple):
     """The mean of the backbone's deepest features, which describes the whole scene."""
 
 
-def _block(in_channels: int, kernel_size: int) -> nn.Sequential:
-    convolution = nn.Conv2d(in_channels, CHANNELS, kernel_size, padding=kernel_size // 2, bias=False)
-    return nn.Sequential(convolution, nn.BatchNorm2d(CHANNELS))
+def as_cells(output: Float[Tensor, "B K h w"], embedding: Float[Tensor, "B E"]) -> Cells:
+    """Divides the output of the head into its parts, and gives them their units."""
+    num_classes = output.shape[1] - sum(HEAD_CHANNELS)
+    log_distances, scores, masks, offsets, classes = output.split([*HEAD_CHANNELS, num_classes], 1)
+    return Cells(
+        distances=UNIT_PX * log_distances.clamp(*LOG_DISTANCE_RANGE).exp(),
+        score_logits=scores + INITIAL_SCORE_LOGIT,
+        mask_logits=masks,
+        offsets=UNIT_PX * offsets,
+        class_logits=classes,
+        embedding=embedding,
+    )
+
+
+def _block(in_channels: int, out_channels: int, kernel_size: int) -> nn.Sequential:
+    convolution = nn.Conv2d(in_channels, out_channels, kernel_size, padding=kernel_size // 2, bias=False)
+    return nn.Sequential(convolution, nn.BatchNorm2d(out_channels))
+
+
+class _Backbone(NamedTuple):
+    network: nn.Module
+    channels: Sequence[int]
+    """The widths of its feature maps at the strides 4, 8 and 16."""
+    frozen_layers: Sequence[str]
+    """The layers down to stride 4. They keep their pretrained weights, which saves a third of a training step."""
+
+
+def _backbone(recipe: Recipe, weights: str) -> _Backbone:
+    if recipe.backbone == LIGHT.backbone:
+        mobilenet = pretrained_mobilenet() if weights == "pretrained" else MobileNet()
+        return _Backbone(mobilenet, mobilenet.channels, ("stem", "stages.0"))
+    config = BackboneConfig(name=recipe.backbone, blocks=(1, 2, 3), weights=weights)
+    resnet = create_network(config, is_transformer=False)
+    return _Backbone(resnet, resnet.feature_info.channels(), ("conv1", "bn1", "layer1"))
 
 
 class CompactNetwork(nn.Module):
     """RGB images of any size, from 0 to 255 -> `Cells`. Raises ValueError if pretrained weights cannot be had."""
 
-    def __init__(self, num_classes: int = 1, weights: str = "none") -> None:
+    def __init__(self, num_classes: int = 1, weights: str = "none", recipe: Recipe = RESNET) -> None:
         super().__init__()
-        config = BackboneConfig(name=BACKBONE, blocks=(1, 2, 3), weights=weights)
-        self.backbone = create_network(config, is_transformer=False)
-        for name in FROZEN_LAYERS:
-            self.backbone[name].requires_grad_(False)
-        self.laterals = nn.ModuleList(
-            _block(channels, 1) for channels in self.backbone.feature_info.channels()
-        )
-        self.merges = nn.ModuleList(_block(CHANNELS, 3) for _ in self.laterals[1:])
-        self._output_channels = [4, 1, 1, 2, num_classes]
-        self.head = nn.Conv2d(CHANNELS, sum(self._output_channels), 1)
+        self.recipe = recipe
+        self.backbone, stage_channels, self._frozen_layers = _backbone(recipe, weights)
+        for name in self._frozen_layers:
+            self.backbone.get_submodule(name).requires_grad_(False)
+        width = recipe.channels
+        self.laterals = nn.ModuleList(_block(channels, width, 1) for channels in stage_channels)
+        self.merges = nn.ModuleList(_block(width, width, 3) for _ in self.laterals[1:])
+        self.head = nn.Conv2d(width, sum(HEAD_CHANNELS) + num_classes, 1)
         self.mean = nn.Buffer(255 * torch.tensor(MEAN).view(3, 1, 1), persistent=False)
         self.std = nn.Buffer(255 * torch.tensor(STD).view(3, 1, 1), persistent=False)
         self.to(memory_format=torch.channels_last)
@@ -68,8 +98,8 @@ class CompactNetwork(nn.Module):
     def train(self, mode: bool = True) -> "CompactNetwork":
         """Sets the mode of all but the frozen layers, which keep their statistics."""
         super().train(mode)
-        for name in FROZEN_LAYERS:
-            self.backbone[name].eval()
+        for name in self._frozen_layers:
+            self.backbone.get_submodule(name).eval()
         return self
 
     def forward(self, images: Shaped[Tensor, "B 3 H W"]) -> Cells:
@@ -80,15 +110,7 @@ class CompactNetwork(nn.Module):
             features = merge(lateral + F.interpolate(features, lateral.shape[2:])).relu_()
         with torch.autocast(images.device.type, enabled=False):  # in bfloat16, neighbouring scores would tie
             output = self.head(features.float())
-        log_distances, scores, masks, offsets, classes = output.split(self._output_channels, 1)
-        return Cells(
-            distances=UNIT_PX * log_distances.clamp(*LOG_DISTANCE_RANGE).exp(),
-            score_logits=scores + INITIAL_SCORE_LOGIT,
-            mask_logits=masks,
-            offsets=UNIT_PX * offsets,
-            class_logits=classes,
-            embedding=stages[-1].float().mean((2, 3)),
-        )
+        return as_cells(output, stages[-1].float().mean((2, 3)))
 
     def fused(self) -> "CompactNetwork":
         """Returns a copy for inference, in which each batch normalisation is folded into its convolution."""

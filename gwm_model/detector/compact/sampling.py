@@ -7,8 +7,15 @@ from typing import NamedTuple
 
 import numpy as np
 
-from gwm_model.detector.compact.augmentation import clutter, pasted, random_crop, recoloured
+from gwm_model.detector.compact.augmentation import (
+    clutter,
+    pasted,
+    random_crop,
+    randomly_mirrored,
+    recoloured,
+)
 from gwm_model.detector.compact.pieces import Piece
+from gwm_model.detector.compact.recipes import RESNET, Recipe
 from gwm_model.detector.labels.image import LabelledImage
 
 
@@ -90,10 +97,12 @@ class CropSampler:
         examples: Sequence[PieceEntry],
         read: Callable[[str], Piece],
         side_px: int,
+        recipe: Recipe = RESNET,
     ) -> None:
         self._pseudo_labelled = CropPool(pseudo_labelled or examples, read, side_px)
         self._examples = CropPool(examples, read, side_px) if examples else self._pseudo_labelled
         self._side_px = side_px
+        self._recipe = recipe
 
     def crop(self, seed: Sequence[int]) -> LabelledImage:
         """Returns the augmented crop of a seed."""
@@ -102,6 +111,8 @@ class CropSampler:
             return LabelledImage.empty(clutter(self._side_px, random))
         pool = self._examples if random.random() < SAMPLING.example_share else self._pseudo_labelled
         crop = pool.draw(random, is_aimed=random.random() < SAMPLING.aimed_share)
+        crop = randomly_mirrored(crop, self._recipe, random)
         if random.random() < SAMPLING.pasted_share:
-            crop = pasted(crop, self._examples.draw(random, is_aimed=True), random)
+            donor = randomly_mirrored(self._examples.draw(random, is_aimed=True), self._recipe, random)
+            crop = pasted(crop, donor, random)
         return recoloured(crop, random)

@@ -108,15 +108,20 @@ def longer_sides(boxes: Boxes) -> np.ndarray:
     return np.asarray((boxes[..., 2:] - boxes[..., :2]).max(-1))
 
 
-def choose_pyramid(boxes: Boxes, image_side_px: float) -> Pyramid:
+def choose_pyramid(boxes: Boxes, image_side_px: float, classes: np.ndarray | None = None) -> Pyramid:
     """Chooses the pyramid for some objects.
 
     Args:
         boxes: their boxes, each divided by the square root of its image's area.
         image_side_px: that square root for a typical image.
+        classes: the class of each box, if the pyramid must suit every class, however rare it is.
     """
     small, median = np.quantile(size(boxes), [SCALE.small_quantile, 0.5])
     longest = np.quantile(longer_sides(boxes), SCALE.large_quantile)
+    if classes is not None:
+        for of_class in (boxes[classes == index] for index in np.unique(classes)):
+            small = min(small, np.median(size(of_class)))
+            longest = max(longest, np.quantile(longer_sides(of_class), SCALE.large_quantile))
     fitting_px = CROP_PX / longest
     wanted_px = np.clip(SCALE.cheap_side_px, SCALE.usual_px / median, SCALE.largest_px / median)
     if fitting_px * median >= SCALE.least_px:

@@ -88,6 +88,24 @@ def label_boxes(
     return frame, drawn
 
 
+def to_outline(example: BoxExample) -> list[int]:
+    """Returns the indices of an example's boxes that lack a mask, and are large enough for SAM."""
+    is_large = size(example.boxes) >= MIN_OUTLINED_PX
+    return [index for index, mask in enumerate(example.masks) if mask is None and is_large[index]]
+
+
+def with_outlines(example: BoxExample, sam: Sam) -> BoxExample:
+    """Returns an example in which SAM has given a mask to each box of `to_outline`."""
+    image = as_pixels(example.image)
+    shape = image.shape[0], image.shape[1]
+    boxes = (example.boxes / (shape[::-1] * 2)).clip(0, 1)
+    masks = [*example.masks]
+    prompted = [index for index in to_outline(example) if area(boxes[index]) > 0]
+    for index, outline in zip(prompted, sam.outlines(image, boxes[prompted]), strict=True):
+        masks[index] = mask_in_box(pixels_of(boxes[index], shape), shape, None, outline)
+    return example._replace(masks=masks)
+
+
 def mask_in_box(
     place: tuple[slice, slice], shape: tuple[int, int], given: np.ndarray | None, outline: Outline | None
 ) -> Bool[np.ndarray, "h w"]:

@@ -97,21 +97,22 @@ Common options:
 """
 
 DISTILL = f"""
-Trains a compact detector on images that a slower model, the teacher, labels.
+Trains a compact detector on images that you or a slower model have labelled.
 
+  gwm distill photos/ detector/ examples=boxes.json use_teacher=false
   gwm distill videos/ detector/ model=model
-  gwm distill photos/ detector/ examples=boxes.json
 
 {IN}
 MODEL a folder or bucket for the detector; default: IN-detector
 
 It needs model=, examples= or both. The detector knows only scenes like those
-of IN. MODEL/report.html sets it beside its teacher. Rerun to resume.
+of IN. MODEL/report.html says how good it is. Rerun to resume.
 
 Common options:
   model=TEACHER           the output of gwm train
   examples=FILE           boxes of a few images (COCO, YOLO, VOC, LabelMe). It
                           learns their classes, or those in classes=[car,bus]
+  use_teacher=false       learn from the examples alone, in a few minutes
   validation=FILE         true boxes of other images, to score both models on
   max_frames=640          label more images than 64, and train for longer
   device=cpu              use CPUs even if there is a GPU
@@ -202,7 +203,7 @@ Common options:
                           png, prompts (.jsonl, for SAM 2), webdataset, davis,
                           youtube_vos, images, counts, videos, events, tracks,
                           objects, mot or cvat_mot; of flow flo or kitti; of a
-                          model onnx or torch_export
+                          model onnx, onnx_network or torch_export
   background=white        a colour or an image behind cut-outs
   images=PHOTOS           where the segmented images are, if they have moved;
                           or a list of some of them, to export only these

@@ -71,6 +71,8 @@ ADDED: Mapping[str, Scalar] = {
     "instance_labels": "auto",
     "classes": "[]",
     "int8_features": False,
+    "use_teacher": True,
+    "keep_empty": False,
     "merge.drop_full_masks": True,
     "refine.remove_bars": True,
     **{f"refine.{step}": None for step in get_args(RefineStep)},

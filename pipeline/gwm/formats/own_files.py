@@ -196,7 +196,7 @@ PROOFS: Mapping[str, Proof] = {
     r"known\.safetensors": _is_safetensors,
     r"sample\.json": _is_sample_index,
     rf"sample/{SAMPLED_IMAGE}": _is_jpeg,
-    r"pieces\.json": _has_only_keys("entries"),
+    r"pieces\.json": _has_only_keys("entries", "lacks_outlines"),
     rf"pieces/{SAMPLED_IMAGE}-\d+\.safetensors": _is_safetensors,
 }
 """For the other paths that gwm uses, what the content must be."""

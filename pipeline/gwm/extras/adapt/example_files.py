@@ -36,6 +36,9 @@ NEAR_THE_END = 0.15
 """Tones that lie within this share of all from the darkest or the brightest are background or object."""
 OF_OBJECTS = "objects-"
 """The start of the digest of examples that teach the instance head."""
+TO_KEEP_EMPTY = (
+    f" If they show only background, add keep_empty=true, with at most {MOST_EXAMPLES} examples in all."
+)
 
 
 class ExampleLabels(NamedTuple):
@@ -57,8 +60,11 @@ class ExampleLabels(NamedTuple):
         return OF_OBJECTS + hashlib.sha256(repr(labels).encode()).hexdigest()
 
 
-def read_examples(config: AdaptConfig | SegmentConfig) -> ExampleLabels:
-    """Reads a command's examples. Outlines are objects if it writes objects, unless its output took them as masks."""
+def read_examples(config: AdaptConfig | SegmentConfig, *, keep_empty: bool | None = None) -> ExampleLabels:
+    """Reads a command's examples. Outlines are objects if it writes objects, unless its output took them as masks.
+
+    `keep_empty` is the option of that name, or None if the command has none.
+    """
     if (spec := config.examples) is None:
         return ExampleLabels()
     begun = read_record(config.output) or read_record(storage.join(config.output, "model"))
@@ -79,7 +85,7 @@ def read_examples(config: AdaptConfig | SegmentConfig) -> ExampleLabels:
             if config.classes:
                 raise GwmError(f"The mask files of examples={spec} have no class names: leave classes= out.")
             return ExampleLabels(masks)
-    truth = _labelled(truth, spec)
+    truth = _labelled(truth, spec, keep_empty=keep_empty)
     if truth.has_masks and not prefers_objects:
         with as_gwm_error(UnitError, "examples"):
             named = zip(truth.images, truth.short_names(), strict=True)
@@ -98,18 +104,24 @@ def _has_only_rectangles(spec: str) -> bool:
     return False
 
 
-def _labelled(truth: ObjectTruth, spec: str) -> ObjectTruth:
+def _labelled(truth: ObjectTruth, spec: str, *, keep_empty: bool | None) -> ObjectTruth:
     """The images that somebody has labelled; GwmError if they are too many, or show no object."""
     drawn = [each for each in truth.images if each.objects or each.others]
     if not truth.counts:
         raise GwmError(
             f"At least one of examples={spec} must show an object, but they are {truth.in_words()}"
         )
-    if len(drawn) > MOST_EXAMPLES:
+    num_labelled = len(truth.images if keep_empty else drawn)
+    if num_labelled > MOST_EXAMPLES:
         raise GwmError(
-            f"examples={spec} has {len(drawn):,} labelled images, and gwm takes up to {MOST_EXAMPLES}: choose some."
+            f"examples={spec} has {num_labelled:,} labelled images, and gwm takes up to {MOST_EXAMPLES}: choose some."
         )
-    are_unlabelled = _are_unlabelled(len(truth.images) - len(drawn), len(truth.images), are_exported=True)
+    are_unlabelled = _are_unlabelled(
+        len(truth.images) - len(drawn),
+        len(truth.images),
+        are_exported=not keep_empty,
+        advice="" if keep_empty is None else TO_KEEP_EMPTY,
+    )
     return replace(truth, images=drawn) if are_unlabelled else truth
 
 
@@ -265,13 +277,13 @@ def _without_unlabelled(masks: Sequence[ExampleMask]) -> Iterator[ExampleMask]:
     return (mask._replace(is_used=False) if drops and is_empty(mask) else mask for mask in masks)
 
 
-def _are_unlabelled(count: int, total: int, *, are_exported: bool) -> bool:
+def _are_unlabelled(count: int, total: int, *, are_exported: bool, advice: str = "") -> bool:
     """Decides and says whether nobody has looked at so many empty images: tools export all images of a task."""
     are_unlabelled = total > MOST_EXAMPLES or (are_exported and 2 * count > total)
     if are_unlabelled:
         say_once(
             f"gwm: {count:,} of the {total:,} images of the examples have no annotation. Because they are so "
-            "many, they count as not labelled, and are left out."
+            f"many, they count as not labelled, and are left out.{advice}"
         )
     elif count:
         say_once(

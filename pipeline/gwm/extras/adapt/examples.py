@@ -78,6 +78,16 @@ class BoxedExamples(NamedTuple):
         """Returns the longest side of all the images, as they were read."""
         return max(int(max(as_pixels(example.image).shape[:2])) for example in self.images)
 
+    def class_name(self) -> str | None:
+        """Returns what the examples call their objects, if these are of one class that has a name."""
+        name, *others = self.truth.counts
+        return None if others or name == UNNAMED or name.isdecimal() else name
+
+    def names_by_identity(self) -> dict[str, str]:
+        """Returns the `example_images` of a model that has learned from these examples."""
+        own_images = [Picture(image_at(labels.url)) for labels in self.truth.images if labels.url]
+        return _names_by_identity([*own_images, *self.inputs])
+
 
 def without_examples(model: Model) -> Segmenter:
     """The model as it was before it saw any label: a fit that starts from an earlier one could not be checked."""
@@ -218,10 +228,9 @@ def fit_instance_head(
         progress.ended("")
     fitted = deepcopy(start).eval()
     fitted.instance_head = head
-    fitted.class_name = _class_name(examples.truth)
+    fitted.class_name = examples.class_name()
+    fitted.example_images = examples.names_by_identity()
     fitted.class_id = chosen_class_id(examples.truth, job.config.classes)
-    own_images = [Picture(image_at(labels.url)) for labels in examples.truth.images if labels.url]
-    fitted.example_images = _names_by_identity([*own_images, *examples.inputs])
     record = {"num_examples": len(examples.images), **examples.truth.summary(), **asdict(expected)}
     validation: dict[str, Any] = {"examples": record}
     warnings = []
@@ -245,10 +254,11 @@ def _names_by_identity(pictures: Iterable[Picture]) -> dict[str, str]:
     }
 
 
-def _class_name(truth: ObjectTruth) -> str | None:
-    """Returns what the examples call their objects, if these are of one class that has a name."""
-    name, *others = truth.counts
-    return None if others or name == UNNAMED or name.isdecimal() else name
+def write_labelled(url: str, examples: Sequence[Picture]) -> None:
+    """Writes the names of the labelled inputs beside a model."""
+    ownership.write_json(
+        storage.join(url, LABELLED), [(each.source.name, each.frame_index) for each in examples]
+    )
 
 
 def chosen_class_id(truth: ObjectTruth, chosen: Sequence[str]) -> int | None:
@@ -262,9 +272,7 @@ def _record_fit(job: Job[AdaptConfig], validation: Mapping[str, Any], examples: 
     """Writes a fit's scores and the names of the labelled inputs beside the model, and says what to expect."""
     url = job.output.url
     write_validation(url, validation)
-    ownership.write_json(
-        storage.join(url, LABELLED), [(each.source.name, each.frame_index) for each in examples]
-    )
+    write_labelled(url, examples)
     if job.model is not None and storage.exists(typical := storage.join(job.model.url, TYPICAL)):
         ownership.write_bytes(storage.join(url, TYPICAL), storage.read_bytes(typical))
     inform(f"gwm: {what_to_expect(validation['examples'])}")

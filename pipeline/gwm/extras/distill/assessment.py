@@ -1,4 +1,4 @@
-"""Calibrates the trained detector on held-out images, and compares it there with its teacher, on a worker."""
+"""Calibrates the trained detector on held-out images, and compares it there with any teacher, on a worker."""
 
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -25,7 +25,7 @@ from gwm.formats.model import Model, open_predictor
 from gwm.formats.validation import read_validation
 from gwm_model.config import MIN_CONFIDENCE
 from gwm_model.detector.calibration import MIN_THRESHOLD, count_error_at
-from gwm_model.detector.compact.calibration import choose_threshold, with_scenes
+from gwm_model.detector.compact.calibration import choose_threshold, threshold_from_examples, with_scenes
 from gwm_model.detector.compact.labels import WITH_EXAMPLES, boxes_of, pseudo_labelled, split_at
 from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.compact.naming import fit_class_probe
@@ -67,7 +67,7 @@ class Assess(Stage[LabelledSample, Assessment]):
 
     has_network = True
 
-    def __init__(self, plan: DistillPlan, teacher: Model) -> None:
+    def __init__(self, plan: DistillPlan, teacher: Model | None) -> None:
         self._config = plan.config
         self._teacher = teacher
         self._trained_url = plan.work_url(TRAINED)
@@ -89,7 +89,8 @@ class Assess(Stage[LabelledSample, Assessment]):
         trained = Model.open(self._trained_url)
         seen = self._see(trained, unit, [*held_out, *scenes])
         compared = {name: seen[name].comparison for name in held_out}
-        threshold = _threshold(unit, seen)
+        left_out = [name for name in left_out_examples(unit) if name in labelled]
+        threshold = self._final_threshold(unit, seen, left_out)
         detector = with_scenes(
             replace(trained.compact_detector(), threshold=threshold),
             [seen[name].embedding for name in scenes],
@@ -105,7 +106,7 @@ class Assess(Stage[LabelledSample, Assessment]):
                     **_scores(images.values(), threshold),
                     **self._class_figures(unit, images, class_names, threshold),
                 }
-        if left_out := [name for name in left_out_examples(unit) if name in labelled]:
+        if left_out:
             figures["left_out_examples"] = self._left_out_scores(unit, left_out, class_names)
         differences = [
             *islice(largest_differences(unit, compared, threshold), self._config.report.num_samples)
@@ -130,11 +131,23 @@ class Assess(Stage[LabelledSample, Assessment]):
             Progress.within_unit(len(seen) / len(wanted))
         return seen
 
+    def _final_threshold(
+        self, sample: LabelledSample, seen: Mapping[str, _Seen], left_out: Sequence[str]
+    ) -> float:
+        """Returns the detector's threshold. Without a teacher, the interim detector's unseen examples decide."""
+        if self._teacher:
+            return _threshold(sample, seen)
+        by_interim = self._see(Model.open(self._interim_url), sample, left_out) if left_out else {}
+        return threshold_from_examples(
+            unseen=[image.comparison for image in by_interim.values()],
+            learned=[seen[name].comparison for name in sample.examples],
+        )
+
     def _left_out_scores(
         self, sample: LabelledSample, left_out: Sequence[str], class_names: Sequence[str]
     ) -> dict[str, Any]:
         """Scores the interim detector on the examples that it has not seen, beside the teacher's head without them."""
-        held_out = sorted(sample.held_out)
+        held_out = sorted(sample.held_out) if self._teacher else []
         seen = self._see(Model.open(self._interim_url), sample, [*held_out, *sample.examples])
         threshold = _threshold(sample, {name: seen[name] for name in seen if name not in left_out})
         images = {name: seen[name] for name in left_out}
@@ -143,7 +156,7 @@ class Assess(Stage[LabelledSample, Assessment]):
             "detector": _scores(images.values(), threshold),
             **self._class_figures(sample, images, class_names, threshold),
         }
-        of_fit = read_validation(self._teacher.url).get("examples", {})
+        of_fit = read_validation(self._teacher.url).get("examples", {}) if self._teacher else {}
         if of_fit.get("last_fold_ap50") is not None:  # earlier versions did not record it
             scores["teacher"] = {
                 name: round(of_fit[f"last_fold_{name}"], 4) for name in ("ap50", "count_error")
@@ -167,7 +180,7 @@ class Assess(Stage[LabelledSample, Assessment]):
         self, sample: LabelledSample, names: Collection[str], class_names: Sequence[str]
     ) -> dict[str, Sequence[str]]:
         """Returns the classes that the training's probe gives to each image's labels, or IGNORE_LABEL if it doubts."""
-        if (backbone := self._teacher.segmenter(self._device).backbone) is None:
+        if self._teacher is None or (backbone := self._teacher.segmenter(self._device).backbone) is None:
             raise ValueError("a teacher that was fitted to boxes has a backbone")
         probe = fit_class_probe(backbone, [*sample.examples.values()], class_names)
         name_by_index = {UNKNOWN_CLASS: IGNORE_LABEL, **dict(enumerate(class_names))}
@@ -201,13 +214,13 @@ class Assess(Stage[LabelledSample, Assessment]):
         return seconds
 
 
-def both_finders(teacher: Model, tiles: int | None, detector: Model, device: str) -> "dict[str, Predictor]":
-    """Opens the teacher with its tiles, and the detector, as `gwm segment write_objects=true` would."""
+def both_finders(
+    teacher: Model | None, tiles: int | None, detector: Model, device: str
+) -> "dict[str, Predictor]":
+    """Opens any teacher with its tiles, and the detector, as `gwm segment write_objects=true` would."""
     config = SegmentConfig(images="", output="", write_objects=True)
-    return {
-        "teacher": open_predictor(replace(config, tiles=tiles), teacher, device),
-        "detector": open_predictor(config, detector, device),
-    }
+    finders = {"teacher": open_predictor(replace(config, tiles=tiles), teacher, device)} if teacher else {}
+    return finders | {"detector": open_predictor(config, detector, device)}
 
 
 def _labels(sample: LabelledSample, row: MaskRow) -> tuple[np.ndarray, np.ndarray]:

@@ -17,10 +17,10 @@ UNMATCHED_COLOUR = (255, 0, 0)
 
 
 class Difference(NamedTuple):
-    """An image with the boxes of both models, as two JPEGs."""
+    """An image with the boxes of the detector and of any teacher, as JPEGs."""
 
     title: str
-    teacher: bytes
+    teacher: bytes | None
     detector: bytes
 
 
@@ -56,7 +56,11 @@ def largest_differences(
     for name in sorted(marked, key=num_unmatched, reverse=True):
         image = sample.image(name)
         of_teacher, of_detector = marked[name]
-        yield Difference(sample.titles[name], _drawn(image, of_teacher), _drawn(image, of_detector))
+        if sample.labels is None:  # nothing speaks against a box, and the fullest images come first
+            plain = [marked_box._replace(is_matched=True) for marked_box in of_detector]
+            yield Difference(sample.titles[name], None, _drawn(image, plain))
+        else:
+            yield Difference(sample.titles[name], _drawn(image, of_teacher), _drawn(image, of_detector))
 
 
 def _drawn(image: Image, boxes: Sequence[MarkedBox]) -> bytes:

@@ -1,14 +1,14 @@
 """gwm distill: images or videos, and a teacher or example boxes -> a compact detector.
 
 <output>/segmenter.json, segmenter.safetensors   the detector
-<output>/distillation.json, report.html          how it compares with its teacher
+<output>/distillation.json, report.html          how good it is, beside any teacher
 <output>/teacher                                 the teacher, if it was fitted to examples
 <output>/work                                    the sample, its labels and checkpoints, until the detector is written
 """
 
 import time
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from gwm.common.console import Progress, inform, say, without_secrets
 from gwm.common.errors import GwmError, parsing
@@ -17,32 +17,55 @@ from gwm.config import DistillConfig, TrainConfig
 from gwm.engine.progress import JobProgress, write_summary
 from gwm.engine.run import Run, open_run
 from gwm.engine.workload import Workload
+from gwm.extras.adapt.examples import NO_OUTLINES, BoxedExamples, chosen_class_id, write_labelled
 from gwm.extras.adapt.plan import say_if_outdated
 from gwm.extras.distill.assessment import Assess, Assessment
 from gwm.extras.distill.classes import class_faults, class_warning
 from gwm.extras.distill.plan import DistillPlan, plan_distillation, read_example_images
 from gwm.extras.distill.report import (
-    ROLES,
     SCORED_ON,
     comparison_in_words,
     failure_warning,
     keep_teacher_warning,
+    roles_of,
     write_distillation_report,
     write_pictures,
 )
-from gwm.extras.distill.teacher import existing_teacher, label_sample, obtain_teacher
-from gwm.extras.distill.training import initial_network, train_detector, training_config
+from gwm.extras.distill.teacher import (
+    LabelledSample,
+    copy_sample,
+    existing_teacher,
+    label_sample,
+    obtain_teacher,
+)
+from gwm.extras.distill.training import (
+    initial_network,
+    outline_examples,
+    train_detector,
+    train_on_examples,
+    training_config,
+)
 from gwm.extras.distill.training_set import pyramid_for
 from gwm.extras.distill.validation import ValidationBoxes
 from gwm.formats import ownership
+from gwm.formats.checkpoints import TrainingState
 from gwm.formats.model import LABELLED, Model, read_labelled, write_segmenter
 from gwm.formats.validation import read_validation
 from gwm.io import storage
 from gwm.training.loop import METRICS_FILE
 from gwm_model.detector.compact.model import CompactDetector
+from gwm_model.detector.compact.network import CompactNetwork
 
 RECORD = "distillation.json"
 """The part of the summary that a rerun cannot compute again."""
+
+
+class _Trained(NamedTuple):
+    teacher: Model | None
+    sample: LabelledSample
+    state: TrainingState
+    record: dict[str, Any]
+    """The fields of RECORD that say what the detector has learned from."""
 
 
 def distill(config: DistillConfig) -> dict[str, Any]:
@@ -53,7 +76,7 @@ def distill(config: DistillConfig) -> dict[str, Any]:
     output = plan.config.output
     validation = ValidationBoxes.open(plan.config) if config.validation else None
     training = None if plan.is_finished else training_config(plan)
-    if warning := plan.rare_class_warning():
+    if warning := plan.few_examples_warning():
         say(f"gwm: warning: {warning}")
     with open_run(plan.job, plan.options, Workload()) as run:
         if training:
@@ -85,35 +108,73 @@ def _make_detector(run: Run, plan: DistillPlan, training: TrainConfig) -> None:
         examples = read_example_images(plan, truth)
         inform(f"gwm: the examples are {truth.in_words(with_classes=True)}")
     plan.begin()
+    if examples and not plan.config.use_teacher:
+        trained = _train_without_teacher(run, plan, training, network, examples)
+    else:
+        trained = _train_with_teacher(run, plan, training, network, examples)
+    with Progress("calibration", unit="per cent", total=100, per_unit=100) as progress:
+        stage = Assess(plan, trained.teacher)
+        assessment: Assessment = run.executor(Workload.of(())).run_single(stage, trained.sample)
+        progress.ended("")
+
+    output = plan.config.output
+    record = {
+        **trained.record,
+        "class_names": [category.name for category in plan.classes],
+        "steps": trained.state.step,
+        "most_different": [difference.title for difference in assessment.differences],
+        **assessment.figures,
+    }
+    write_pictures(output, assessment.differences)
+    ownership.write_json(storage.join(output, METRICS_FILE), trained.state.history)
+    ownership.write_json(storage.join(output, RECORD), record)
+    write_segmenter(assessment.detector, output)
+
+
+def _train_with_teacher(
+    run: Run,
+    plan: DistillPlan,
+    training: TrainConfig,
+    network: CompactNetwork,
+    examples: BoxedExamples | None,
+) -> _Trained:
     teacher = obtain_teacher(run, plan, examples)
     sample = label_sample(run, plan, teacher, examples)
     untrained = CompactDetector(
         network=network,
-        pyramid=pyramid_for(sample),
+        pyramid=pyramid_for(sample, plan.recipe),
         classes=plan.classes,
         class_name=None if plan.classes else teacher.segmenter().class_name,
         class_id=None if plan.classes else teacher.segmenter().class_id,
         example_images=teacher.segmenter().example_images,
     )
     state = train_detector(run, training, untrained, sample, teacher)
-    with Progress("calibration", unit="per cent", total=100, per_unit=100) as progress:
-        assessment: Assessment = run.executor(Workload.of(())).run_single(Assess(plan, teacher), sample)
-        progress.ended("")
+    ownership.write_json(storage.join(plan.config.output, LABELLED), read_labelled(teacher.url))
+    record = {"teacher": without_secrets(teacher.url), "labelled_images": len(sample.titles)}
+    return _Trained(teacher, sample, state, record)
 
-    output = plan.config.output
+
+def _train_without_teacher(
+    run: Run, plan: DistillPlan, training: TrainConfig, network: CompactNetwork, examples: BoxedExamples
+) -> _Trained:
+    sample = copy_sample(run, plan, examples)
+    untrained = CompactDetector(
+        network=network,
+        pyramid=pyramid_for(sample.only_examples(), plan.recipe),
+        classes=plan.classes,
+        class_name=examples.class_name(),
+        class_id=chosen_class_id(examples.truth, plan.config.classes),
+        example_images=examples.names_by_identity(),
+    )
+    pieces = outline_examples(run, plan, untrained, sample)
+    state = train_on_examples(run, training, untrained, sample, pieces)
+    write_labelled(plan.config.output, examples.inputs)
     record = {
-        "teacher": without_secrets(teacher.url),
-        "class_names": [category.name for category in plan.classes],
-        "labelled_images": len(sample.titles),
-        "steps": state.step,
-        "most_different": [difference.title for difference in assessment.differences],
-        **assessment.figures,
+        "teacher": None,
+        "labelled_images": len(examples.images),
+        "has_outlines": not pieces.lacks_outlines,
     }
-    write_pictures(output, assessment.differences)
-    ownership.write_json(storage.join(output, LABELLED), read_labelled(teacher.url))
-    ownership.write_json(storage.join(output, METRICS_FILE), state.history)
-    ownership.write_json(storage.join(output, RECORD), record)
-    write_segmenter(assessment.detector, output)
+    return _Trained(None, sample, state, record)
 
 
 def _validated_record(
@@ -124,7 +185,8 @@ def _validated_record(
     with parsing(url):
         record = dict(storage.read_json(url))
     if validation:
-        if (teacher := existing_teacher(plan)) is None:
+        teacher = existing_teacher(plan)
+        if teacher is None and plan.config.use_teacher:
             raise GwmError(
                 f"The teacher in {record['teacher']} is gone: score the detector alone with gwm evaluate."
             )
@@ -134,10 +196,10 @@ def _validated_record(
 
 
 def _metrics(record: Mapping[str, Any]) -> dict[str, float]:
-    """Returns the figures of both models under their names in MLflow."""
-    metrics = {f"seconds_per_image_{role}": record["seconds_per_image"][role] for role in ROLES}
+    """Returns the figures of the detector and of any teacher under their names in MLflow."""
+    metrics = {f"seconds_per_image_{role}": record["seconds_per_image"][role] for role in roles_of(record)}
     for key in SCORED_ON:
-        for role in ROLES:
+        for role in roles_of(record):
             metrics |= {
                 f"{key}_{name}_{role}": value for name, value in record.get(key, {}).get(role, {}).items()
             }
@@ -145,11 +207,22 @@ def _metrics(record: Mapping[str, Any]) -> dict[str, float]:
 
 
 def _verdict(plan: DistillPlan, record: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the summary's `comparison`, `keep_teacher`, failed classes and any `warning`."""
+    """Returns the summary's `comparison`, `keep_teacher`, the faults of any classes, and any `warning`."""
     keep_teacher = keep_teacher_warning(record)
-    about_examples = read_validation(plan.fit_config().output).get("warning")
-    verdict = {"comparison": comparison_in_words(record), "keep_teacher": bool(keep_teacher)}
-    faults = keep_teacher, failure_warning(record), class_warning(record)
-    if warning := " ".join(filter(None, (*faults, plan.rare_class_warning(), about_examples))):
+    warnings = [
+        keep_teacher,
+        failure_warning(record),
+        class_warning(record),
+        plan.few_examples_warning(),
+        read_validation(plan.fit_config().output).get("warning"),
+    ]
+    if not record.get("has_outlines", True):
+        warnings.append(NO_OUTLINES)
+    verdict = {
+        "comparison": comparison_in_words(record),
+        "keep_teacher": bool(keep_teacher),
+        **class_faults(record),
+    }
+    if warning := " ".join(filter(None, warnings)):
         verdict["warning"] = warning
-    return verdict | class_faults(record)
+    return verdict

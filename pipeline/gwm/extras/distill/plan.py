@@ -8,7 +8,7 @@ from itertools import islice
 
 import numpy as np
 
-from gwm.common.console import printable
+from gwm.common.console import counted, printable
 from gwm.common.errors import GwmError
 from gwm.config import AdaptConfig, DistillConfig, SegmentConfig
 from gwm.engine.job import Job
@@ -21,12 +21,14 @@ from gwm.extras.adapt.plan import inputs_of
 from gwm.formats.model import Model
 from gwm.formats.record import read_record, update_record
 from gwm.formats.truth.objects import ObjectTruth, check_num_classes
+from gwm.formats.validation import FEW_OBJECTS
 from gwm.inputs.files import READ_AT_ONCE
 from gwm.inputs.kinds import Source
 from gwm.io import config_paths, storage
 from gwm.resume.moves import follow_inputs, listing_digest, stamps_digest
 from gwm.tracking.registered_model import is_builtin, model_folder
 from gwm_model.config import CONFIG_FILE
+from gwm_model.detector.compact.recipes import LIGHT, RESNET, Recipe
 from gwm_model.detector.compact.scale import SCALE
 from gwm_model.detector.objects import Category
 from gwm_model.postprocessing.boxes import size
@@ -61,6 +63,11 @@ class DistillPlan:
         return classes if len(classes) > 1 else ()
 
     @property
+    def recipe(self) -> Recipe:
+        """The network that the command trains."""
+        return RESNET if self.config.use_teacher else LIGHT
+
+    @property
     def is_finished(self) -> bool:
         """Whether the detector is written."""
         return storage.exists(storage.join(self.config.output, CONFIG_FILE))
@@ -91,6 +98,24 @@ class DistillPlan:
             }
             update_record(self.config.output, record.values, **digests)
 
+    def few_examples_warning(self) -> str:
+        """Returns a warning if the examples are too few in all, or of some classes, and otherwise an empty string."""
+        return " ".join(filter(None, (self._few_boxes_warning(), self.rare_class_warning())))
+
+    def _few_boxes_warning(self) -> str:
+        truth = self.labels.objects
+        if self.config.use_teacher or truth is None:
+            return ""
+        num_boxes = truth.counts.total()
+        num_images = sum(bool(image.objects) for image in truth.images)
+        if num_boxes >= FEW_OBJECTS and num_images > 1:
+            return ""
+        return (
+            f"The examples have {counted(num_boxes, 'object')} in {counted(num_images, 'image')}, which is too "
+            f"little to trust a detector without a teacher, or its counts: label at least {FEW_OBJECTS} objects in "
+            "three images, or leave use_teacher=false out."
+        )
+
     def rare_class_warning(self) -> str:
         """Returns a warning that names the classes with too few examples, or an empty string."""
         counts = self.labels.objects.counts if self.labels.objects else dict[str, int]()
@@ -105,6 +130,8 @@ class DistillPlan:
 
 def checked_examples(config: DistillConfig) -> ExampleLabels:
     """Reads the labels of the examples. Raises GwmError if they cannot be used, or if nothing can teach."""
+    if not config.use_teacher:
+        _check_without_teacher(config)
     if config.examples is None:
         if config.model is None or is_builtin(config.model):
             raise GwmError(f"gwm distill has nothing to learn from: {WHAT_TEACHES}.")
@@ -121,7 +148,7 @@ def checked_examples(config: DistillConfig) -> ExampleLabels:
         decode=config.decode,
         write_objects=True,
     )
-    labels = read_examples(as_in_segment)
+    labels = read_examples(as_in_segment, keep_empty=config.keep_empty)
     if labels.objects is None:
         raise GwmError(
             f"examples={config.examples} has mask files, which do not tell objects apart: give boxes or outlines in "
@@ -129,6 +156,19 @@ def checked_examples(config: DistillConfig) -> ExampleLabels:
         )
     check_num_classes(labels.objects, config.examples)
     return labels
+
+
+def _check_without_teacher(config: DistillConfig) -> None:
+    """Raises GwmError if there are no examples, or options of a teacher."""
+    if config.examples is None:
+        raise GwmError(
+            "use_teacher=false learns from examples alone: give examples= with the boxes of three images."
+        )
+    for name, value in (("model", config.model), ("tiles", config.tiles)):
+        if value is not None:
+            raise GwmError(
+                f"{name}= is for the teacher, and use_teacher=false has none: leave one of them out."
+            )
 
 
 def plan_distillation(config: DistillConfig) -> DistillPlan:

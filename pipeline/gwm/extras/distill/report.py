@@ -27,12 +27,19 @@ FAILED_SCORE = 0.2
 """A detector has failed if its AP50 or its recall is lower than this, however its teacher does."""
 
 
+def roles_of(summary: Summary) -> Sequence[str]:
+    """Returns the ROLES that a distillation has."""
+    return ROLES if summary["teacher"] else ("detector",)
+
+
 def _best_evidence(summary: Summary) -> str | None:
     return next((key for key in SCORED_ON if "teacher" in summary.get(key, {})), None)
 
 
 def comparison_in_words(summary: Summary) -> str:
-    """Returns a sentence or two on the detector's speed and quality beside its teacher's."""
+    """Returns a sentence or two on the detector's speed and quality beside any teacher's."""
+    if not summary["teacher"]:
+        return _result_in_words(summary)
     seconds = summary["seconds_per_image"]
     speed = f"The detector is {seconds['teacher'] / seconds['detector']:.1f} times as fast as its teacher."
     if (key := _best_evidence(summary)) is None:
@@ -49,10 +56,25 @@ def comparison_in_words(summary: Summary) -> str:
     return sentence
 
 
+def _result_in_words(summary: Summary) -> str:
+    """Returns the same for a detector without a teacher."""
+    speed = f"The detector takes {1000 * summary['seconds_per_image']['detector']:,.0f} ms for an image."
+    to_validate = "To score it, rerun the command with validation= and the boxes of a few other images."
+    if (key := next(filter(summary.__contains__, SCORED_ON), None)) is None:
+        return f"{speed} {to_validate}"
+    scores = summary[key]["detector"]
+    quality = (
+        f"On {counted(summary[key]['images'], SCORED_ON[key])}, it has box AP50 {100 * scores['ap50']:.0f}"
+    )
+    if key == "validation":
+        return f"{speed} {quality}, and a count that is off by {100 * scores['count_error']:.0f} %."
+    return f"{speed} {quality}, which is a rough figure. {to_validate}"
+
+
 def keep_teacher_warning(summary: Summary) -> str:
     """Returns the advice to keep the teacher if the detector is clearly worse, and otherwise an empty string."""
     advice = f"keep the teacher, model={summary['teacher']}, or distill anew with more labelled images in examples=."
-    fault = _fault_beside_teacher(summary)
+    fault = _fault_beside_teacher(summary) if summary["teacher"] else ""
     return f"{fault} {advice}" if fault else ""
 
 
@@ -104,7 +126,9 @@ def _has_failed(scores: Mapping[str, Any]) -> bool:
 
 
 def failure_warning(summary: Summary) -> str:
-    """Returns a warning if the detector fails on true boxes, although its teacher is not clearly better."""
+    """Returns a warning if the detector fails on true boxes, although no teacher is clearly better."""
+    if not summary["teacher"] and _has_failed(summary.get("training_examples", {})):
+        return "The detector has not learned even its examples: distill anew with more num_steps, or with a teacher."
     key = next((key for key in SCORED_ON if summary.get(key, {}).get("true_objects", 0) >= FEW_OBJECTS), None)
     if key is None or _fault_beside_teacher(summary) or not _has_failed(scores := summary[key]["detector"]):
         return ""
@@ -122,20 +146,21 @@ def write_pictures(output: str, differences: Sequence[Difference]) -> None:
     """Keeps the report's pictures, so that a rerun with `validation=` can write it again."""
     for number, difference in enumerate(differences):
         for role in ROLES:
-            ownership.write_bytes(_picture_url(output, number, role), getattr(difference, role))
+            if picture := getattr(difference, role):
+                ownership.write_bytes(_picture_url(output, number, role), picture)
 
 
 def write_distillation_report(output: str, inputs: str, summary: Summary) -> None:
     """Writes report.html beside the detector."""
     facts = {
         "trained on": f"{counted(summary['labelled_images'], 'image')} of {inputs}",
-        "teacher": summary["teacher"],
+        "teacher": summary["teacher"] or "none",
         "steps": f"{summary['steps']:,}",
     }
     if summary["class_names"]:
         facts["classes"] = ", ".join(summary["class_names"])
     report = Report(
-        title="The compact detector and its teacher",
+        title="The compact detector and its teacher" if summary["teacher"] else "The compact detector",
         lead=summary["comparison"],
         warning=summary.get("warning", ""),
         blocks=[_table(summary), *_class_table(summary), _differences(output, summary)],
@@ -146,18 +171,19 @@ def write_distillation_report(output: str, inputs: str, summary: Summary) -> Non
 
 
 def _table(summary: Summary) -> Block:
+    roles = roles_of(summary)
     rows = [
-        ["milliseconds an image", *(f"{1000 * summary['seconds_per_image'][role]:,.0f}" for role in ROLES)]
+        ["milliseconds an image", *(f"{1000 * summary['seconds_per_image'][role]:,.0f}" for role in roles)]
     ]
     for key in filter(summary.__contains__, SCORED_ON):
         scores = summary[key]
         for name, title in (("ap50", "box AP50"), ("count_error", "count error in per cent")):
-            cells = [f"{100 * scores[role][name]:.1f}" if role in scores else "" for role in ROLES]
+            cells = [f"{100 * scores[role][name]:.1f}" if role in scores else "" for role in roles]
             rows.append([f"{title} on {counted(scores['images'], SCORED_ON[key])}", *cells])
-    text = "All classes count as one here, because the teacher has none." if summary["class_names"] else ""
+    text = "All classes count as one here." if summary["class_names"] else ""
     if "left_out_examples" in summary:
-        text += " Both were scored on the left-out examples early in their training, and learned them later."
-    return Block(title="Speed and quality", text=text.strip(), header=["", *ROLES], rows=rows)
+        text += " The left-out examples were scored in the middle of the training, and learned later."
+    return Block(title="Speed and quality", text=text.strip(), header=["", *roles], rows=rows)
 
 
 def _class_table(summary: Summary) -> list[Block]:
@@ -183,9 +209,14 @@ def _class_table(summary: Summary) -> list[Block]:
 def _differences(output: str, summary: Summary) -> Block:
     samples = []
     for number, title in enumerate(summary["most_different"]):
-        pictures = {role: storage.read_if_present(_picture_url(output, number, role)) for role in ROLES}
+        pictures = {
+            role: storage.read_if_present(_picture_url(output, number, role)) for role in roles_of(summary)
+        }
         if all(pictures.values()):
             samples.append(Sample(name=title, pictures=pictures))
+    if not summary["teacher"]:
+        text = "These are the images of the sample in which it finds the most objects. It was not trained on them."
+        return Block(title="What it finds in other inputs", text=text, samples=samples)
     text = "No held-out image shows an object of the teacher."
     if agreement := summary.get("agreement"):
         text = (

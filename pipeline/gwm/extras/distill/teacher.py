@@ -41,20 +41,31 @@ class LabelledSample:
     """The name for people of each copy of an input, by the name of its file."""
     examples: Mapping[str, BoxExample]
     """The examples, by the names of their copies."""
-    labels: Dataset
+    labels: Dataset | None
+    """None without a teacher. Each copy is then a shard of its own, and shows no object."""
     shards: Sequence[str]
 
     @property
     def held_out(self) -> set[str]:
         """The copies of inputs that are kept out of training."""
+        if self.labels is None:
+            return {*self.titles}
         names = sorted(self.titles)
         count = min(MAX_HELD_OUT, round(HELD_OUT_SHARE * len(names)))
         return {names[index] for index in anchor_positions(len(names), count)}
 
+    def only_examples(self) -> "LabelledSample":
+        """Returns the sample without its copies of inputs."""
+        return replace(self, titles={}, shards=[*self.examples] if self.labels is None else self.shards)
+
     def rows(self, *shards: str) -> Iterator[MaskRow]:
         """Yields the teacher's results in some shards, by default in all."""
         for shard in shards or self.shards:
-            yield from (row for row in mask_rows(self.labels.read_shard(shard)) if not row.error)
+            if self.labels is None:
+                height_px, width_px = self.image(shard).shape[:2]
+                yield MaskRow(source=shard, height_px=height_px, width_px=width_px)
+            else:
+                yield from (row for row in mask_rows(self.labels.read_shard(shard)) if not row.error)
 
     def image(self, name: str) -> Image:
         """Reads one copy."""
@@ -89,25 +100,34 @@ def obtain_teacher(run: Run, plan: DistillPlan, examples: BoxedExamples | None) 
     return Model.of(fitted, job.output.url, write_segmenter(fitted, job.output.url))
 
 
-def label_sample(
-    run: Run, plan: DistillPlan, teacher: Model, examples: BoxedExamples | None
+def copy_sample(
+    run: Run, plan: DistillPlan, examples: BoxedExamples | None, side_px: int = 0
 ) -> LabelledSample:
-    """Samples the inputs and lets the teacher label them. It labels the examples too, for their masks."""
+    """Copies the examples and a sample of the inputs, which has no labels yet. A teacher may ask for a larger side."""
     folder = plan.work_url("sample")
-    tiles = plan.config.tiles or teacher.default_tiles
     by_name = {
         f"example-{index:03d}.jpg": image for index, image in enumerate(examples.images if examples else ())
     }
     if not storage.exists(titles_url := plan.work_url("sample.json")):
         ownership.delete_own_files(plan.work_url(), ["sample/"])  # a killed run may have listed other inputs
-        side_px = max(
-            SIDE_PX, teacher.inputs.downscaled_side_px(tiles), examples.longest_side_px() if examples else 0
-        )
+        side_px = max(SIDE_PX, side_px, examples.longest_side_px() if examples else 0)
         for name, example in by_name.items():
             ownership.write_bytes(storage.join(folder, name), encode_image(as_pixels(example.image)))
         ownership.write_json(titles_url, _copy_inputs(run, plan, folder, side_px, examples))
+    titles = storage.read_json(titles_url)
+    return LabelledSample(
+        folder=folder, titles=titles, examples=by_name, labels=None, shards=[*by_name, *sorted(titles)]
+    )
+
+
+def label_sample(
+    run: Run, plan: DistillPlan, teacher: Model, examples: BoxedExamples | None
+) -> LabelledSample:
+    """Samples the inputs and lets the teacher label them. It labels the examples too, for their masks."""
+    tiles = plan.config.tiles or teacher.default_tiles
+    sample = copy_sample(run, plan, examples, teacher.inputs.downscaled_side_px(tiles))
     config = SegmentConfig(
-        images=folder,
+        images=sample.folder,
         output=plan.work_url("labels"),
         model=teacher.url,
         # Crop refinement changes only the foreground mask.
@@ -128,14 +148,7 @@ def label_sample(
     ) as running:
         write_masks(running, inputs, (), Router())
     shards = [entry.unit for entry in job.output.table() if entry.num_rows]
-    titles = storage.read_json(titles_url)
-    return LabelledSample(
-        folder=folder,
-        titles=titles,
-        examples=by_name,
-        labels=job.output,
-        shards=shards,
-    )
+    return replace(sample, labels=job.output, shards=shards)
 
 
 def _copy_inputs(
@@ -144,7 +157,8 @@ def _copy_inputs(
     """Copies a sample of the inputs into a folder; returns their titles. Raises GwmError if none can be read."""
     config = plan.config
     labelled = examples.inputs if examples else []
-    inform(f"gwm: choosing up to {config.max_frames:,} images and frames for the teacher to label.")
+    purpose = "for the teacher to label" if config.use_teacher else "that show the detector's scenes"
+    inform(f"gwm: choosing up to {config.max_frames:,} images and frames {purpose}.")
     draws = choose_sample(config, inputs_of(config), labelled)
     stage = CopySample(folder, config.decode, side_px, labelled)
     workload = Workload.of_images(sum(draw.num_frames for draw in draws))

@@ -18,7 +18,13 @@ from gwm.engine.run import Run
 from gwm.engine.workload import Workload
 from gwm.extras.distill.plan import DistillPlan
 from gwm.extras.distill.teacher import LabelledSample
-from gwm.extras.distill.training_set import TrainingSet, WriteFusedPieces, WritePieces, store_training_set
+from gwm.extras.distill.training_set import (
+    TrainingSet,
+    WriteFusedPieces,
+    WriteOutlinedPieces,
+    WritePieces,
+    store_training_set,
+)
 from gwm.formats.checkpoints import TrainingState
 from gwm.formats.model import Model, write_segmenter
 from gwm.io import storage
@@ -30,7 +36,7 @@ from gwm.training.steps import StepLoop, Trained, WorkerJob
 from gwm_model.config import CONFIG_FILE
 from gwm_model.detector.compact.loss import Batch
 from gwm_model.detector.compact.model import CompactDetector
-from gwm_model.detector.compact.network import BACKBONE, CompactNetwork
+from gwm_model.detector.compact.network import CompactNetwork
 from gwm_model.detector.compact.pieces import PIECE_PX, SPARE_RESOLUTION
 from gwm_model.detector.compact.sampling import CropSampler
 from gwm_model.detector.compact.training import make_optimizer, train_step
@@ -46,8 +52,13 @@ CO_TEACHER_STEPS_SHARE = 1 / 3
 """The co-teacher takes this share of the detector's steps."""
 LEFT_OUT_STEPS_SHARE = 0.4
 """One fold of the examples joins the training only after this share of the steps, so that it can be scored then."""
+LEFT_OUT_SHARE_WITHOUT_TEACHER = 0.6
+"""That fold then sets the threshold, so the network must be nearer to its final scores."""
 USUAL_STEPS = 800
 USUAL_IMAGES = 64
+STEPS_WITHOUT_TEACHER = 600
+USUAL_AREA_PX = 1_000_000
+"""Without a teacher, the steps grow once the examples have this area at the network's input."""
 CHECKPOINT_EVERY_STEPS = 200
 BATCHES_AHEAD = 8
 """So many batches are read and augmented in threads, while the network takes its steps."""
@@ -61,6 +72,7 @@ class TrainingData(NamedTuple):
     pieces: TrainingSet
     examples: Sequence[str]
     left_out: Sequence[str] = ()
+    left_out_share: float = LEFT_OUT_STEPS_SHARE
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,8 +102,8 @@ class DetectorRank(StepLoop):
         self._optimizer = make_optimizer(self._network)
         self.state = self.restore(self._network, self._optimizer)
         self._module = ranks.wrap(self._network).train()
-        self._interim_step = int(LEFT_OUT_STEPS_SHARE * self.num_steps)
-        pieces, examples, left_out = job.data
+        self._interim_step = int(job.data.left_out_share * self.num_steps)
+        pieces, examples, left_out, _ = job.data
         piece_px = min(PIECE_PX, round(SPARE_RESOLUTION * pieces.pyramid.side_px))
         self._read = lru_cache(CACHED_PIXELS // piece_px**2)(pieces.read)
         self._early_sampler = self._sampler({*examples} - {*left_out})
@@ -100,7 +112,13 @@ class DetectorRank(StepLoop):
     def _sampler(self, examples: set[str]) -> CropSampler:
         pieces = self._job.data.pieces
         pseudo_labelled = pieces.entries_of(pieces.entries.keys() - self._job.data.examples)
-        return CropSampler(pseudo_labelled, pieces.entries_of(examples), self._read, pieces.pyramid.crop_px)
+        return CropSampler(
+            pseudo_labelled,
+            pieces.entries_of(examples),
+            self._read,
+            pieces.pyramid.crop_px,
+            self._network.recipe,
+        )
 
     def batches(self) -> Iterator[Batch]:
         """Yields this rank's part of each remaining batch."""
@@ -109,7 +127,9 @@ class DetectorRank(StepLoop):
     def _batch(self, step: int) -> Batch:
         sampler = self._early_sampler if step < self._interim_step else self._late_sampler
         places = self.share.part(range(self.config.batch_size))
-        return Batch.of([sampler.crop((self.config.seed, step, place)) for place in places])
+        return Batch.of(
+            [sampler.crop((self.config.seed, step, place)) for place in places], self._network.recipe
+        )
 
     def update(self, batch: Batch) -> dict[str, float]:
         """Trains on one batch; returns its metrics."""
@@ -149,13 +169,14 @@ def initial_network(plan: DistillPlan) -> CompactNetwork:
     try:
         with torch.random.fork_rng([]):
             torch.manual_seed(plan.config.seed)
-            return CompactNetwork(max(1, len(plan.classes)), weights="pretrained")
+            return CompactNetwork(max(1, len(plan.classes)), weights="pretrained", recipe=plan.recipe)
     except ValueError as error:
         if not isinstance(error.__cause__, OSError):
             raise GwmError(str(error)) from error
         raise GwmError(
-            f"The weights of {BACKBONE} cannot be downloaded ({first_line(error.__cause__)}): run python -m "
-            "gwm_model.download where there is a network, and copy its cache, as infra/guides/weights.md says."
+            f"The weights of {plan.recipe.backbone} cannot be downloaded ({first_line(error.__cause__)}): run "
+            "python -m gwm_model.download where there is a network, and copy its cache, as infra/guides/weights.md "
+            "says."
         ) from error
 
 
@@ -194,12 +215,30 @@ def train_detector(
     return _train(run, config, detector, data, run.logger)
 
 
+def outline_examples(
+    run: Run, plan: DistillPlan, detector: CompactDetector, sample: LabelledSample
+) -> TrainingSet:
+    """Stores the examples with SAM's outlines as the training set, unless an earlier run has."""
+    return store_training_set(run, WriteOutlinedPieces(sample, detector, plan.work_url()))
+
+
+def train_on_examples(
+    run: Run, config: TrainConfig, detector: CompactDetector, sample: LabelledSample, pieces: TrainingSet
+) -> TrainingState:
+    """Trains a detector as `train_detector` does, but on the stored examples alone."""
+    usual_steps = round(STEPS_WITHOUT_TEACHER * math.sqrt(max(1, pieces.area_px / USUAL_AREA_PX)))
+    config = replace(config, num_steps=config.num_steps or usual_steps)
+    data = TrainingData(pieces, [*sample.examples], left_out_examples(sample), LEFT_OUT_SHARE_WITHOUT_TEACHER)
+    inform(f"gwm: training the detector for {counted(config.num_steps, 'step')}.")
+    return _train(run, config, detector, data, run.logger)
+
+
 def _co_teacher(run: Run, config: TrainConfig, detector: CompactDetector, sample: LabelledSample) -> Model:
     """Trains the same network on the examples alone, unless an earlier run has. MLflow gets no curves of it."""
     folder = storage.join(config.output, CO_TEACHER)
     if not storage.exists(storage.join(folder, TRAINED, CONFIG_FILE)):
         inform("gwm: training a co-teacher on the examples alone, which then revises the teacher's labels.")
-        pieces = store_training_set(run, WritePieces(replace(sample, titles={}), detector, folder))
+        pieces = store_training_set(run, WritePieces(sample.only_examples(), detector, folder))
         config = replace(
             config, output=folder, num_steps=math.ceil(CO_TEACHER_STEPS_SHARE * config.num_steps)
         )

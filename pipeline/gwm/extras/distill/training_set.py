@@ -1,6 +1,7 @@
 """Stores the labelled sample at the detector's resolution, as small files that each training worker reads itself."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from copy import deepcopy
 from dataclasses import dataclass, replace
 from itertools import starmap
 
@@ -33,8 +34,11 @@ from gwm_model.detector.compact.labels import (
 from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.compact.naming import fit_class_probe
 from gwm_model.detector.compact.pieces import Piece, pieces_of
+from gwm_model.detector.compact.recipes import Recipe
 from gwm_model.detector.compact.sampling import PieceEntry
 from gwm_model.detector.compact.scale import Pyramid, choose_pyramid
+from gwm_model.detector.examples import outliner_for
+from gwm_model.detector.labels.boxes import BoxExample, to_outline, with_outlines
 from gwm_model.detector.labels.image import LabelledImage
 from gwm_model.detector.objects import Instance
 from gwm_model.images import Image, decode_image, encode_image, encode_pixels
@@ -51,6 +55,18 @@ class TrainingSet:
     pyramid: Pyramid
     entries: EntriesByImage
     """The pieces of each image of the sample that is not held out."""
+    lacks_outlines: bool = False
+    """Whether the examples have ellipses as their masks, because SAM 2 could not be loaded."""
+
+    @property
+    def area_px(self) -> float:
+        """The area of all pieces, as the network sees them."""
+        return sum(entry.area_px for entry in self.entries_of(self.entries))
+
+    @property
+    def index_url(self) -> str:
+        """The file that lists the pieces, once all are stored."""
+        return f"{self.folder}.json"
 
     def entries_of(self, names: Iterable[str]) -> list[PieceEntry]:
         """Returns the pieces of some images, in an order that does not depend on the workers."""
@@ -117,7 +133,7 @@ class WritePieces(Stage[str, EntriesByImage]):
 
     def _write(self, row: MaskRow) -> Iterator[PieceEntry]:
         if example := self.sample.examples.get(row.source):
-            labelled = labelled_example(example, instances_of(row), self._class_names)
+            labelled = labelled_example(self._with_masks(example), instances_of(row), self._class_names)
         else:
             labelled = self._pseudo_labelled(self.sample.image(row.source), instances_of(row))
         for number, piece in enumerate(pieces_of(labelled, self.target.pyramid)):
@@ -125,8 +141,34 @@ class WritePieces(Stage[str, EntriesByImage]):
             ownership.write_bytes(storage.join(self.target.folder, name), _encode(piece))
             yield PieceEntry.of(name, piece, self._weights.get(row.source, 1.0))
 
+    def _with_masks(self, example: BoxExample) -> BoxExample:
+        return example  # it borrows the teacher's
+
     def _pseudo_labelled(self, image: Image, of_teacher: Sequence[Instance]) -> LabelledImage:
         return pseudo_labelled(image, of_teacher, self._rule)
+
+
+class WriteOutlinedPieces(WritePieces):
+    """The same stage without a teacher: SAM 2 outlines the examples. It comes along, so that no worker downloads it."""
+
+    has_network = True
+
+    def __init__(self, sample: LabelledSample, detector: CompactDetector, work_url: str) -> None:
+        super().__init__(sample.only_examples(), detector, work_url)
+        self._sam = None
+        unmasked = [example for example in sample.examples.values() if to_outline(example)]
+        if unmasked and not storage.exists(self.target.index_url):
+            self._sam = outliner_for(unmasked)
+            self.target = replace(self.target, lacks_outlines=self._sam is None)
+
+    def load(self, device: str, num_threads: int) -> None:
+        """Sets up torch, and puts a copy of SAM onto a GPU."""
+        set_up_torch(num_threads, device)
+        if self._sam and device != "cpu":
+            self._sam = deepcopy(self._sam).to(device)
+
+    def _with_masks(self, example: BoxExample) -> BoxExample:
+        return with_outlines(example, self._sam) if self._sam else example
 
 
 class WriteFusedPieces(WritePieces):
@@ -160,10 +202,10 @@ class WriteFusedPieces(WritePieces):
 def store_training_set(run: Run, stage: WritePieces) -> TrainingSet:
     """Stores the pieces of a stage's sample, unless an earlier run has."""
     target = stage.target
-    if storage.exists(index_url := f"{target.folder}.json"):
-        index = storage.read_json(index_url)
+    if storage.exists(target.index_url):
+        index = storage.read_json(target.index_url)
         stored = {name: [*starmap(PieceEntry, entries)] for name, entries in index["entries"].items()}
-        return replace(target, entries=stored)
+        return replace(target, entries=stored, lacks_outlines=index.get("lacks_outlines", False))
     shards = stage.sample.shards
     entries: dict[str, Sequence[PieceEntry]] = {}
     workload = Workload.of_images(len(stage.sample.titles))
@@ -171,7 +213,7 @@ def store_training_set(run: Run, stage: WritePieces) -> TrainingSet:
         for of_shard in running.executor.run([stage], shards):
             entries |= of_shard
             running.progress.advance()
-    ownership.write_json(index_url, {"entries": entries})
+    ownership.write_json(target.index_url, {"entries": entries, "lacks_outlines": target.lacks_outlines})
     return replace(target, entries=entries)
 
 
@@ -181,14 +223,16 @@ def _rule_for(sample: LabelledSample) -> LabelRule:
     return rule_without_examples(record.confidence or 0.0 for row in sample.rows() for record in row.objects)
 
 
-def pyramid_for(sample: LabelledSample) -> Pyramid:
+def pyramid_for(sample: LabelledSample, recipe: Recipe) -> Pyramid:
     """Chooses the pyramid for the boxes of the examples, or else for the teacher's. Raises GwmError without any."""
     held_out = sample.held_out
     relative_boxes = []
     sides_px = []
+    class_names: list[str] = []
     for row in sample.rows():
         if example := sample.examples.get(row.source):
             boxes = example.boxes
+            class_names += example.categories
         elif sample.examples or row.source in held_out:
             continue
         else:
@@ -201,4 +245,5 @@ def pyramid_for(sample: LabelledSample) -> Pyramid:
             "The teacher finds no object in the sample of the inputs, so there is nothing to learn: with another "
             "output, give examples= with the boxes of three images, or a larger max_frames if objects are rare."
         )
-    return choose_pyramid(np.concatenate(relative_boxes), float(np.median(sides_px)))
+    classes = np.array(class_names) if class_names and recipe.separates_classes else None
+    return choose_pyramid(np.concatenate(relative_boxes), float(np.median(sides_px)), classes)

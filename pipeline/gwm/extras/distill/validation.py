@@ -32,11 +32,13 @@ Compared = dict[str, list[ComparedImage]]
 
 
 class CompareBothModels(Stage[ImagesToCompare, tuple[int, Compared]]):
-    """The stage that runs the teacher and the detector on validation images."""
+    """The stage that runs the detector and any teacher on validation images."""
 
     has_network = True
 
-    def __init__(self, teacher: Model, tiles: int | None, detector: Model, limits: DecodeLimits) -> None:
+    def __init__(
+        self, teacher: Model | None, tiles: int | None, detector: Model, limits: DecodeLimits
+    ) -> None:
         self._teacher = teacher
         self._tiles = tiles
         self._detector = detector
@@ -82,7 +84,7 @@ class ValidationBoxes:
             )
         return ValidationBoxes(truth, config.decode)
 
-    def score(self, run: Run, teacher: Model, tiles: int | None, detector: Model) -> dict[str, Any]:
+    def score(self, run: Run, teacher: Model | None, tiles: int | None, detector: Model) -> dict[str, Any]:
         """Returns the numbers of images and of true objects, the scores of each model, and any by `classes`."""
         compared = self._compare(run, CompareBothModels(teacher, tiles, detector, self.limits))
         scores: dict[str, Any] = {"images": len(self.truth.images), "true_objects": self.truth.counts.total()}

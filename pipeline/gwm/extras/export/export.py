@@ -91,7 +91,7 @@ MASK_FORMATS: Mapping[str, Writer] = {
     "cvat_mot": write_cvat_mot,
 }
 FLOW_FORMATS: Mapping[str, Writer] = {"flo": write_flo, "kitti": write_kitti}
-MODEL_FORMATS: Mapping[str, Writer] = {"torch_export": write_network, "onnx": write_network}
+MODEL_FORMATS: Mapping[str, Writer] = dict.fromkeys(("torch_export", "onnx", "onnx_network"), write_network)
 FORMATS = {"masks": MASK_FORMATS, "flow": FLOW_FORMATS, "model": MODEL_FORMATS}
 """The writers of all formats, by the option that names their source."""
 WITH_IMAGES = (

@@ -350,7 +350,7 @@ def test_the_guides_onnx_recipe_gives_the_objects_of_gwm_load(
     description = Path("detector/segmenter.json")
     description.write_text(description.read_text().replace('"num_levels": 1', '"num_levels": 2'))
     assert run("export", "detector", "detector.onnx") == 0
-    (recipe,) = (block for block in BLOCKS if (block.page, block.language) == ("distilling.md", "python"))
+    recipe, _ = (block for block in BLOCKS if (block.page, block.language) == ("distilling.md", "python"))
     find = gwm.load("detector", precision="float32")
     for image in (
         *(cv2.resize(shapes(21).image, size) for size in ((701, 533), (97, 120))),
