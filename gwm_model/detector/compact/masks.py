@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from typing import NamedTuple
 
 import cv2
@@ -60,7 +61,7 @@ class CompactOutput:
         instances = []
         for number, candidate in enumerate(candidates, 1):
             mask = owners[candidate.place] == number
-            if candidate.confidence >= request.min_confidence and mask.any():
+            if candidate.confidence >= request.min_confidence and np.count_nonzero(mask):
                 instance = Instance.of(mask, candidate.confidence, candidate.box.left, candidate.box.top)
                 category = self.classes[candidate.class_index] if self.classes else None
                 instances.append(replace(instance, extent=candidate.box, category=category))
@@ -88,13 +89,14 @@ class CompactOutput:
         costs = np.zeros(request.size_px, np.float32)
         if request.within is not None:
             owners[~request.within] = OUTSIDE
+        mask_maps = [cv2.merge([*maps[MASK_MAPS]]) for maps in self.levels]
         for number, candidate in enumerate(candidates, 1):
             place = candidate.place
-            logits, cost = self._claim(candidate, request.size_px)
+            logits, cost = self._claim(candidate, mask_maps[candidate.level], request.size_px)
             is_free = owners[place] == FREE
             rival_costs = costs[place] if candidate.confidence >= MIN_CONFIDENCE else 0
             is_won = (logits > 0) & (is_free | (cost < rival_costs))
-            if not is_won.any():
+            if not np.count_nonzero(is_won):
                 is_won = _cheapest(cost, is_free | (rival_costs > 0))
             # A cost of 0 cannot be beaten, so no object loses all its pixels to later ones.
             cost.flat[np.where(is_won, cost, np.inf).argmin()] = 0
@@ -102,23 +104,32 @@ class CompactOutput:
             np.copyto(costs[place], cost, where=is_won)
         return owners
 
-    def _claim(self, candidate: _Candidate, size_px: tuple[int, int]) -> tuple[np.ndarray, np.ndarray]:
+    def _claim(
+        self, candidate: _Candidate, mask_maps: Float[np.ndarray, "h w 3"], size_px: tuple[int, int]
+    ) -> tuple[np.ndarray, np.ndarray]:
         """Returns, for each pixel of a box, the mask's logit and the squared distance of its vote from the centre."""
         left, top, width, height = candidate.box.as_xywh()
-        zoom_y, zoom_x = (np.divide(self.input_px, size_px) / LEVEL_FACTOR**candidate.level).tolist()
+        zoom_y = self.input_px[0] / size_px[0] / LEVEL_FACTOR**candidate.level
+        zoom_x = self.input_px[1] / size_px[1] / LEVEL_FACTOR**candidate.level
         step_x = zoom_x / STRIDE_PX
         step_y = zoom_y / STRIDE_PX
         to_cells = np.array(
             [[step_x, 0, (left + 0.5) * step_x - 0.5], [0, step_y, (top + 0.5) * step_y - 0.5]]
         )
         flags = cv2.INTER_LINEAR | cv2.WARP_INVERSE_MAP
-        logits, offset_x, offset_y = (
-            cv2.warpAffine(values, to_cells, (width, height), flags=flags, borderMode=cv2.BORDER_REPLICATE)
-            for values in self.levels[candidate.level][MASK_MAPS]
+        in_box = cv2.warpAffine(
+            mask_maps, to_cells, (width, height), flags=flags, borderMode=cv2.BORDER_REPLICATE
         )
-        miss_x = offset_x / zoom_x + (np.arange(width, dtype=np.float32) - (width - 1) / 2)
-        miss_y = offset_y / zoom_y + (np.arange(height, dtype=np.float32) - (height - 1) / 2)[:, None]
-        return logits, miss_x**2 + miss_y**2
+        logits, offset_x, offset_y = cv2.split(in_box)
+        miss_x = offset_x / zoom_x + _from_centre(width)
+        miss_y = offset_y / zoom_y + _from_centre(height)[:, None]
+        return logits, miss_x * miss_x + miss_y * miss_y
+
+
+@lru_cache(maxsize=1024)
+def _from_centre(length_px: int) -> Float[np.ndarray, " L"]:
+    """Returns the signed distance of each pixel along a box's side from its middle."""
+    return np.arange(length_px, dtype=np.float32) - (length_px - 1) / 2
 
 
 def _cheapest(cost: np.ndarray, is_available: np.ndarray) -> np.ndarray:

@@ -12,6 +12,8 @@ NUM_CHANNELS = 3
 NUM_BINS = 12
 """The number of bins of one histogram."""
 DESCRIPTOR_LENGTH = NUM_BANDS * NUM_CHANNELS * NUM_BINS
+ROOTS = np.sqrt(np.arange(256) / 255)
+"""The square root of each 8-bit value, from 0 to 1."""
 
 
 def appearance_descriptors(
@@ -28,21 +30,25 @@ def appearance_descriptors(
         owners: for each pixel, the index of its object in `boxes`.
         boxes: the objects' boxes.
     """
-    red, green, blue = np.sqrt(colours.T / 255)
+    red, green, blue = ROOTS.take(colours.T)
     brightness = (red + green + blue) / 3
     red_green = 0.5 + 2.5 * (red - green)
     blue_yellow = 0.5 + 2.5 * (blue - (red + green) / 2)
-    channels = np.c_[brightness, red_green, blue_yellow]
 
-    top, bottom = boxes[owners, 1::2].T
-    bands = (NUM_BANDS * (y + 0.5 - top) / (bottom - top)).clip(0, NUM_BANDS - 1).astype(int)
-    histogram_indices = (owners * NUM_BANDS + bands)[:, None] * NUM_CHANNELS + np.arange(NUM_CHANNELS)
+    tops = boxes[:, 1].take(owners)
+    heights = (boxes[:, 3] - boxes[:, 1]).take(owners)
+    bands = (NUM_BANDS * (y + 0.5 - tops) / heights).clip(0, NUM_BANDS - 1).astype(int)
+    first_bins = (owners * NUM_BANDS + bands) * (NUM_CHANNELS * NUM_BINS)
 
-    # Each value is shared between its two nearest bins.
-    upper_weights, lower_bins = np.modf(channels.clip(0, 0.999) * (NUM_BINS - 1))
-    bin_indices = (histogram_indices * NUM_BINS + lower_bins.astype(int)).ravel()
-    weights = np.r_[1 - upper_weights.ravel(), upper_weights.ravel()]
-    counts = np.bincount(np.r_[bin_indices, bin_indices + 1], weights, len(boxes) * DESCRIPTOR_LENGTH)
+    counts = np.zeros(len(boxes) * DESCRIPTOR_LENGTH)
+    for channel, values in enumerate((brightness, red_green, blue_yellow)):
+        # Each value is shared between its two nearest bins.
+        places = values.clip(0, 0.999) * (NUM_BINS - 1)
+        lower_bins = places.astype(int)
+        upper_weights = places - lower_bins
+        indices = first_bins + channel * NUM_BINS + lower_bins
+        weights = np.concatenate([1 - upper_weights, upper_weights])
+        counts += np.bincount(np.concatenate([indices, indices + 1]), weights, len(counts))
     histograms = counts.reshape(-1, NUM_BINS)
     normalised = histograms / (histograms.sum(1, keepdims=True) + 1)
     return np.asarray(255 * np.sqrt(normalised)).reshape(len(boxes), -1)

@@ -1,6 +1,7 @@
 """Encodes and decodes masks as COCO's compressed run lengths (RLE), whose runs go down the columns."""
 
 from collections.abc import Sequence
+from itertools import accumulate, pairwise
 
 import cv2
 import numpy as np
@@ -65,19 +66,38 @@ def decode_in_box(rle: bytes, size_px: Sequence[int]) -> tuple[npt.NDArray[np.bo
     return columns.T[box.top : box.bottom].copy(), box
 
 
-def run_lengths(rle: bytes | str) -> npt.NDArray[np.int64]:
-    """Decodes a COCO RLE string to run lengths. A character has five bits, lowest first, and a continuation bit."""
-    codes = np.frombuffer(rle.encode() if isinstance(rle, str) else rle, np.uint8).astype(np.int64) - ord("0")
+def _stored_numbers(rle: bytes) -> npt.NDArray[np.int64]:
+    """Decodes the numbers of a COCO RLE string. A character has five bits, lowest first, and a continuation bit."""
+    codes = np.frombuffer(rle, np.uint8).astype(np.int64) - ord("0")
     ends = np.flatnonzero(codes & 32 == 0)
     lengths = np.diff(ends, prepend=-1)
     if lengths.sum() < len(codes) or lengths.max(initial=0) > LONGEST_RUN_CHARACTERS:
         raise ValueError("its RLE has a number that does not end")
-    runs = (codes[ends] & 15) - (codes[ends] & 16)
+    numbers = (codes[ends] & 15) - (codes[ends] & 16)
     for back in range(1, lengths.max(initial=0)):
-        runs = np.where(lengths > back, runs * 32 + (codes[ends - back] & 31), runs)
-    for first in (1, 2):  # from the fourth on, each is the difference to the last but one
-        runs[first::2] = runs[first::2].cumsum()
-    return np.asarray(runs)
+        numbers = np.where(lengths > back, numbers * 32 + (codes[ends - back] & 31), numbers)
+    return np.asarray(numbers)
+
+
+def run_lengths(rle: bytes | str) -> npt.NDArray[np.int64]:
+    """Decodes a COCO RLE string to run lengths."""
+    return _undo_differences(_stored_numbers(rle.encode() if isinstance(rle, str) else rle))
+
+
+def run_lengths_of_each(rles: Sequence[bytes]) -> list[npt.NDArray[np.int64]]:
+    """Does what `run_lengths` does for each of many small masks, in a fraction of the time."""
+    numbers = _stored_numbers(b"".join(rles))
+    counts = [len(rle.translate(None, CONTINUED_CHARACTERS)) for rle in rles]
+    if sum(counts) != len(numbers) or any(rle[-1] in CONTINUED_CHARACTERS for rle in rles if rle):
+        raise ValueError("its RLE has a number that does not end")
+    return [_undo_differences(numbers[start:stop]) for start, stop in pairwise(accumulate(counts, initial=0))]
+
+
+def _undo_differences(numbers: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
+    """Turns stored numbers into run lengths, in place. From the fourth on, each is relative to the last but one."""
+    for first in (1, 2):
+        numbers[first::2] = numbers[first::2].cumsum()
+    return numbers
 
 
 def is_empty(rle: bytes) -> bool:

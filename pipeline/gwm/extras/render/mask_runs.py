@@ -1,12 +1,17 @@
 """A mask as runs of pixels: it is shrunk and divided without ever being drawn at its full size."""
 
+from collections.abc import Sequence
+from typing import NamedTuple
+
 import cv2
 import numpy as np
 
 from gwm.common.errors import UnitError
-from gwm.formats.rle import encode_edges, run_lengths
+from gwm.formats.rle import encode_edges, run_lengths, run_lengths_of_each
 from gwm.media.images import Mask
 from gwm_model.postprocessing.components import Labels
+
+DAMAGED = "one of its masks is damaged; gwm verify --repair removes the shard"
 
 
 class MaskRuns:
@@ -14,13 +19,12 @@ class MaskRuns:
 
     def __init__(self, rle: bytes, height_px: int, width_px: int) -> None:
         """UnitError if the runs do not cover this size."""
-        damaged = "one of its masks is damaged; gwm verify --repair removes the shard"
         try:
             counts = run_lengths(rle)
         except ValueError as error:
-            raise UnitError(damaged) from error
+            raise UnitError(DAMAGED) from error
         if counts.sum() != height_px * width_px or (counts < 0).any():
-            raise UnitError(damaged)
+            raise UnitError(DAMAGED)
         self._rle, self._size = rle, (height_px, width_px)
         self._edges = counts.cumsum()[: len(counts) // 2 * 2]
         """Where each run of foreground starts and stops."""
@@ -33,15 +37,6 @@ class MaskRuns:
         counts = np.diff(edges, prepend=0, append=height_px * width_px)
         turned = np.repeat((np.arange(len(counts)) % 2).astype(np.uint8), counts).reshape(width_px, height_px)
         return np.asarray(cv2.transpose(turned).view(np.bool_))
-
-    def sample(self, count: int) -> tuple[np.ndarray, int]:
-        """Returns x and y of up to `count` evenly spread pixels of the mask as [2, N], and the mask's area."""
-        starts, stops = self._edges.reshape(-1, 2).T
-        totals, area = (stops - starts).cumsum(), int((stops - starts).sum())
-        ranks = _centres(min(count, area), area)
-        return np.array(
-            np.divmod(ranks + (stops - totals)[totals.searchsorted(ranks, "right")], self._size[0])
-        ), area
 
     def divided(self, labels: Labels) -> list[bytes]:
         """The run lengths of each label from 1, given on the grid of `shrunk`; labels reach two cells further."""
@@ -62,6 +57,40 @@ class MaskRuns:
             edges = np.r_[own[:1], np.c_[own[breaks] + 1, own[breaks + 1]].ravel(), own[-1:] + 1]
             rles.append(encode_edges(edges, height, width))
         return rles
+
+
+class SampledPixels(NamedTuple):
+    """Some pixels of several masks."""
+
+    x: np.ndarray
+    y: np.ndarray
+    owners: np.ndarray
+    """The index of each pixel's mask."""
+    areas: np.ndarray
+    """The number of all pixels of each mask."""
+
+
+def sample_pixels(rles: Sequence[bytes], height_px: int, width_px: int, count: int) -> SampledPixels:
+    """Returns up to `count` evenly spread pixels of each of an image's masks. UnitError if one is damaged."""
+    try:
+        runs = run_lengths_of_each(rles)
+    except ValueError as error:
+        raise UnitError(DAMAGED) from error
+    if any(own.sum() != height_px * width_px for own in runs) or (np.concatenate(runs) < 0).any():
+        raise UnitError(DAMAGED)
+    stops = np.concatenate([own.cumsum()[1::2] for own in runs])
+    foregrounds = [own[1::2] for own in runs]
+    areas = np.array([lengths.sum() for lengths in foregrounds])
+    # A pixel's rank is its place among the pixels of all masks.
+    totals = np.concatenate(foregrounds).cumsum()
+    counts = np.minimum(areas, count)
+    places = np.arange(counts.sum()) - (counts.cumsum() - counts).repeat(counts)
+    ranks = (2 * places + 1) * areas.repeat(counts) // (2 * counts).repeat(counts)
+    ranks += (areas.cumsum() - areas).repeat(counts)
+    ranks_in_run = np.diff(ranks.searchsorted(totals), prepend=0)
+    positions = ranks + (stops - totals).repeat(ranks_in_run)
+    x = positions // height_px
+    return SampledPixels(x, positions - x * height_px, np.arange(len(rles)).repeat(counts), areas)
 
 
 def _centres(count: int, other: int) -> np.ndarray:

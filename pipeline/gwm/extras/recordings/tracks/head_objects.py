@@ -13,7 +13,7 @@ import numpy as np
 import pyarrow as pa
 
 from gwm.extras.recordings.tracks.class_changes import ClassRun, majority_class, split_at_class_changes
-from gwm.extras.render.mask_runs import MaskRuns
+from gwm.extras.render.mask_runs import sample_pixels
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import mask_rows
 from gwm.formats.objects import NO_TRACK, ObjectList, ObjectRecord, with_objects
@@ -52,14 +52,13 @@ def as_detections(
 ) -> np.ndarray:
     """Describes each object of a frame as a DETECTION for linking. `pixels` may be smaller than its `size_px`."""
     height_px, width_px = size_px
-    samples = [MaskRuns(record.rle, height_px, width_px).sample(APPEARANCE_PIXELS) for record in objects]
-    sampled_xy, areas = zip(*samples, strict=True)
+    x, y, owners, areas = sample_pixels([record.rle for record in objects], *size_px, APPEARANCE_PIXELS)
     boxes = np.array([record.box for record in objects])
     margins_px = np.c_[boxes[:, :2], (width_px, height_px) - boxes[:, 2:]]
 
-    x, y = np.hstack(sampled_xy)
-    owners = np.arange(len(objects)).repeat([xy.shape[1] for xy in sampled_xy])
-    colours = pixels[y * pixels.shape[0] // height_px, x * pixels.shape[1] // width_px]
+    rows = y * pixels.shape[0] // height_px
+    columns = x * pixels.shape[1] // width_px
+    colours = pixels.reshape(-1, pixels.shape[2]).take(rows * pixels.shape[1] + columns, 0)
 
     detections = np.zeros(len(objects), DETECTION)
     detections["box"] = boxes
