@@ -1,5 +1,6 @@
 """Calibrates a trained compact detector: its threshold, and the scenes that it counts as familiar."""
 
+import math
 from collections.abc import Sequence
 from dataclasses import replace
 from statistics import mean
@@ -10,7 +11,7 @@ import torch
 from gwm_model.config import MIN_CONFIDENCE
 from gwm_model.detector.calibration import calibrated_threshold
 from gwm_model.detector.compact.model import CompactDetector
-from gwm_model.detector.metrics import ImageComparison
+from gwm_model.detector.metrics import ImageComparison, match_boxes
 
 MAX_WITHOUT_TEACHER = 0.85
 """The highest threshold without a teacher. No doubtful label then lowers the scores of look-alikes."""
@@ -34,14 +35,37 @@ def choose_threshold(
     return round(mean(map(calibrated_threshold, with_objects)), 4) if with_objects else MIN_CONFIDENCE
 
 
-def threshold_from_examples(unseen: Sequence[ImageComparison], learned: Sequence[ImageComparison]) -> float:
-    """Returns the threshold of a detector without a teacher: the one that gives the count of the unseen examples.
+def threshold_from_examples(
+    unseen: Sequence[ImageComparison], learned: Sequence[ImageComparison], inputs: Sequence[ImageComparison]
+) -> float:
+    """Returns the threshold of a detector without a teacher.
+
+    A few examples leave a wide range of thresholds that give the true count of either the unseen or the learned ones.
+    From the middle of that range, it goes halfway to the threshold at which the inputs have as many objects an image as
+    the examples. That one is no more than a hint, because the examples may be emptier or fuller than the inputs.
 
     Args:
         unseen: the examples that were left out at first, with the objects that the network found in them then.
-        learned: all examples, with the objects of the final network. They decide only if no example was left out.
+        learned: all examples, with the objects of the final network.
+        inputs: unlabelled images that it has never learned, with its objects.
     """
-    return calibrated_threshold(unseen or learned, for_new_scenes=not unseen, highest=MAX_WITHOUT_TEACHER)
+    of_unseen = calibrated_threshold(
+        unseen or learned, for_new_scenes=not unseen, highest=MAX_WITHOUT_TEACHER
+    )
+    if not inputs:
+        return of_unseen
+    num_true = sum(image.num_true for image in learned)
+    lowest = min(of_unseen, calibrated_threshold(learned, highest=MAX_WITHOUT_TEACHER))
+    highest = max(of_unseen, min(_score_at_rank(learned, num_true), MAX_WITHOUT_TEACHER))
+    of_inputs = _score_at_rank(inputs, math.ceil(len(inputs) * num_true / len(learned)))
+    middle = (lowest + highest) / 2
+    return round((middle + float(np.clip(of_inputs, lowest, highest))) / 2, 4)
+
+
+def _score_at_rank(images: Sequence[ImageComparison], rank: int) -> float:
+    """Returns the lowest score among so many of the most confident objects, or 0 if there are fewer."""
+    scores = sorted((match.score for image in images for match in match_boxes(image)), reverse=True)
+    return scores[rank - 1] if 0 < rank <= len(scores) else 0.0
 
 
 def with_scenes(

@@ -22,6 +22,9 @@ OUTSIDE = -1
 """The owners of pixels that no object has, inside and outside the region of interest. Objects count from 1."""
 FALLBACK_SHARE = 0.15
 """A box that wins no foreground gets this share of its available pixels as its mask."""
+AREA_COST = 0.01
+"""Where classes are separated, this share of a box's area is added to its costs. Of two objects with the same centre,
+the smaller then lies in front."""
 
 
 class _Candidate(NamedTuple):
@@ -107,7 +110,7 @@ class CompactOutput:
     def _claim(
         self, candidate: _Candidate, mask_maps: Float[np.ndarray, "h w 3"], size_px: tuple[int, int]
     ) -> tuple[np.ndarray, np.ndarray]:
-        """Returns, for each pixel of a box, the mask's logit and the squared distance of its vote from the centre."""
+        """Returns, for each pixel of a box, the mask's logit and a cost: how far its vote misses the centre."""
         left, top, width, height = candidate.box.as_xywh()
         zoom_y = self.input_px[0] / size_px[0] / LEVEL_FACTOR**candidate.level
         zoom_x = self.input_px[1] / size_px[1] / LEVEL_FACTOR**candidate.level
@@ -123,7 +126,10 @@ class CompactOutput:
         logits, offset_x, offset_y = cv2.split(in_box)
         miss_x = offset_x / zoom_x + _from_centre(width)
         miss_y = offset_y / zoom_y + _from_centre(height)[:, None]
-        return logits, miss_x * miss_x + miss_y * miss_y
+        cost = miss_x * miss_x + miss_y * miss_y
+        if self.separates_classes:
+            cost += AREA_COST * width * height
+        return logits, cost
 
 
 @lru_cache(maxsize=1024)

@@ -34,7 +34,7 @@ UNFAMILIAR = Flag(
     "unfamiliar-images",
     "unfamiliar_images",
     "warning: this detector was trained on nothing like {images}, which {folder} names, so it may miss or invent "
-    "objects there: run gwm distill on inputs and examples that include such images, or use any teacher for them.",
+    "objects there: run gwm distill on inputs that include such images, or use the teacher for them.",
 )
 
 

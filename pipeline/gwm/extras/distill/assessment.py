@@ -91,11 +91,13 @@ class Assess(Stage[LabelledSample, Assessment]):
         compared = {name: seen[name].comparison for name in held_out}
         left_out = [name for name in left_out_examples(unit) if name in labelled]
         threshold = self._final_threshold(unit, seen, left_out)
-        detector = with_scenes(
-            replace(trained.compact_detector(), threshold=threshold),
-            [seen[name].embedding for name in scenes],
-            [seen[name].embedding for name in held_out],
-        )
+        detector = replace(trained.compact_detector(), threshold=threshold)
+        if self._teacher:  # the light network's embedding does not tell scenes apart
+            detector = with_scenes(
+                detector,
+                [seen[name].embedding for name in scenes],
+                [seen[name].embedding for name in held_out],
+            )
         figures: dict[str, Any] = {"seconds_per_image": self._speeds(detector, unit, held_out or scenes)}
         class_names = [category.name for category in detector.classes]
         for key, names in (("agreement", held_out), ("training_examples", examples)):
@@ -134,13 +136,14 @@ class Assess(Stage[LabelledSample, Assessment]):
     def _final_threshold(
         self, sample: LabelledSample, seen: Mapping[str, _Seen], left_out: Sequence[str]
     ) -> float:
-        """Returns the detector's threshold. Without a teacher, the interim detector's unseen examples decide."""
+        """Returns the detector's threshold. Without a teacher, the interim detector scores the left-out examples."""
         if self._teacher:
             return _threshold(sample, seen)
         by_interim = self._see(Model.open(self._interim_url), sample, left_out) if left_out else {}
         return threshold_from_examples(
             unseen=[image.comparison for image in by_interim.values()],
             learned=[seen[name].comparison for name in sample.examples],
+            inputs=[seen[name].comparison for name in sample.titles],
         )
 
     def _left_out_scores(

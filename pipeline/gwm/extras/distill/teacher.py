@@ -157,7 +157,7 @@ def _copy_inputs(
     """Copies a sample of the inputs into a folder; returns their titles. Raises GwmError if none can be read."""
     config = plan.config
     labelled = examples.inputs if examples else []
-    purpose = "for the teacher to label" if config.use_teacher else "that show the detector's scenes"
+    purpose = "for the teacher to label" if config.use_teacher else "to calibrate the detector on"
     inform(f"gwm: choosing up to {config.max_frames:,} images and frames {purpose}.")
     draws = choose_sample(config, inputs_of(config), labelled)
     stage = CopySample(folder, config.decode, side_px, labelled)

@@ -53,7 +53,7 @@ CO_TEACHER_STEPS_SHARE = 1 / 3
 LEFT_OUT_STEPS_SHARE = 0.4
 """One fold of the examples joins the training only after this share of the steps, so that it can be scored then."""
 LEFT_OUT_SHARE_WITHOUT_TEACHER = 0.6
-"""That fold then sets the threshold, so the network must be nearer to its final scores."""
+"""That fold then bounds the threshold, so the network must be nearer to its final scores."""
 USUAL_STEPS = 800
 USUAL_IMAGES = 64
 STEPS_WITHOUT_TEACHER = 600

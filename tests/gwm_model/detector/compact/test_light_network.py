@@ -30,7 +30,6 @@ from gwm_model.extras.export_compact import onnx_network_file
 from gwm_model.inference import compact_predictor
 from gwm_model.inference.compact_predictor import CompactPredictor
 from tests.conftest import missing_download
-from tests.pretended_gpu import pretended_gpu
 
 CLASSES = (Category(1, "horse"), Category(2, "rider"))
 SIDE_PX = 128
@@ -108,15 +107,14 @@ def test_the_margin_of_a_window_covers_the_receptive_field(detector: CompactDete
     assert RESNET.margin_px - 16 < max(256 - columns.min(), columns.max() - 271) <= LIGHT.margin_px
 
 
-def test_torch_takes_over_on_a_gpu_and_without_onnx_runtime(
+def test_torch_takes_over_on_other_devices_and_without_onnx_runtime(
     detector: CompactDetector, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     predictor = CompactPredictor.of(detector)
     (expected,) = predictor.raw_objects([noise(64, 64)])
     (copied,) = pickle.loads(pickle.dumps(predictor)).raw_objects([noise(64, 64)])
     assert np.array_equal(copied.levels[0], expected.levels[0])
-    with pretended_gpu():
-        assert CompactPredictor.of(detector, "cuda").onnx_network is None
+    assert CompactPredictor.of(detector, "meta").onnx_network is None
     monkeypatch.delitem(sys.modules, "gwm_model.detector.compact.onnx_network")
     monkeypatch.setitem(sys.modules, "onnxruntime", None)
     without = replace(CompactPredictor.of(detector), precision="float32")
@@ -188,6 +186,7 @@ def test_the_backbone_is_timms_with_each_gate_at_its_mean() -> None:
 def test_objects_of_different_classes_may_lie_on_each_other(boxes: list[tuple[int, int, int, int]]) -> None:
     found = decoded_targets(rectangles(*boxes))
     assert sorted((each.category, each.box) for each in found) == [*zip(CLASSES, boxes, strict=True)]
+    assert all(each.mask.sum() > 600 for each in found)
 
 
 def test_overlapping_boxes_of_one_class_are_one_object_and_an_empty_image_has_none() -> None:
@@ -221,11 +220,14 @@ def test_the_pyramid_suits_a_rare_class_of_another_size() -> None:
     assert [round(24 * pyramid.side_px / image_side_px) for pyramid in pyramids(200, 24)] == [5, 12]
 
 
-def test_the_threshold_comes_from_examples_that_the_network_has_not_seen() -> None:
+def test_the_examples_bound_the_threshold_and_the_inputs_choose_within_these_bounds() -> None:
     def one_object_and(*scores: float) -> list[ImageComparison]:
         found = [Instance(np.ones((9, 9), bool), 0, 0, score) for score in scores]
         return [ImageComparison.of_boxes((9, 9), np.array([[0.0, 0, 9, 9]]), np.zeros((0, 4)), found)]
 
-    learned = one_object_and(0.9, 0.7)
-    assert threshold_from_examples(one_object_and(0.5, 0.3), learned) == 0.4
-    assert threshold_from_examples([], learned) == 0.68
+    unseen = one_object_and(0.5, 0.3)
+    learned = one_object_and(0.8, 0.6)
+    assert threshold_from_examples(unseen, learned, []) == 0.4
+    assert threshold_from_examples([], learned, []) == 0.595
+    for scores_of_input, threshold in (((), 0.5), ((0.55, 0.5), 0.575), ((0.95, 0.9), 0.7)):
+        assert threshold_from_examples(unseen, learned, one_object_and(*scores_of_input)) == threshold
