@@ -127,7 +127,7 @@ def _has_failed(scores: Mapping[str, Any]) -> bool:
 
 def failure_warning(summary: Summary) -> str:
     """Returns a warning if the detector fails on true boxes, although no teacher is clearly better."""
-    if not summary["teacher"] and _has_failed(summary.get("training_examples", {})):
+    if not summary.get("teacher") and _has_failed(summary.get("training_examples", {})):
         return "The detector has not learned even its examples: distill anew with more num_steps, or with a teacher."
     key = next((key for key in SCORED_ON if summary.get(key, {}).get("true_objects", 0) >= FEW_OBJECTS), None)
     if key is None or _fault_beside_teacher(summary) or not _has_failed(scores := summary[key]["detector"]):

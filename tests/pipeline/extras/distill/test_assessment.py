@@ -68,7 +68,7 @@ def assessed(folder: Path, monkeypatch: pytest.MonkeyPatch, failed: Sequence[str
         folder=str(folder),
         titles={name: name for name in INPUTS},
         examples=dict.fromkeys(EXAMPLES, example),
-        labels=None,
+        labels=object(),
         shards=[],
     )
     plan = SimpleNamespace(
