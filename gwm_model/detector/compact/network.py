@@ -45,7 +45,7 @@ class Cells(NamedTuple):
 def as_cells(output: Float[Tensor, "B K h w"], embedding: Float[Tensor, "B E"]) -> Cells:
     """Divides the output of the head into its parts, and gives them their units."""
     num_classes = output.shape[1] - sum(HEAD_CHANNELS)
-    log_distances, scores, masks, offsets, classes = output.split([*HEAD_CHANNELS, num_classes], 1)
+    log_distances, scores, masks, offsets, classes = torch.split(output, [*HEAD_CHANNELS, num_classes], 1)
     return Cells(
         distances=UNIT_PX * log_distances.clamp(*LOG_DISTANCE_RANGE).exp(),
         score_logits=scores + INITIAL_SCORE_LOGIT,
