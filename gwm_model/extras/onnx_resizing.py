@@ -19,6 +19,8 @@ CHEAP_RESIZE = """
     input_rows = Resize <mode = "linear", antialias = 1, axes = [0, 1]> (image, , , input_hw)
 """
 EXACT_RESIZE = """
+    first = Constant <value = int64 {0}> ()
+    second = Constant <value = int64 {1}> ()
     height = Gather (sides, first)
     width = Gather (sides, second)
     input_height = Gather (input_sides, first)
@@ -34,7 +36,7 @@ RESIZING = """
 resizing (uint8[height, width, 3] image) => (float[1, 3, ?, ?] pixels, float[2] input_xy, float[2] image_xy)
 <
     double side = {{{side_px}}}, double max_zoom = {{{max_zoom}}}, double step = {{{step_px}}},
-    int64 first = {{0}}, int64 second = {{1}}, int64[2] swapped = {{1, 0}}, int64[1] batch_axis = {{0}}
+    int64[2] swapped = {{1, 0}}, int64[1] batch_axis = {{0}}
 >
 {{
     image_hw = Shape <end = 2> (image)

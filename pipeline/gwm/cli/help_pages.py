@@ -99,8 +99,8 @@ Common options:
 DISTILL = f"""
 Trains a compact detector on images that you or a slower model have labelled.
 
-  gwm distill photos/ detector/ examples=boxes.json use_teacher=false
   gwm distill videos/ detector/ model=model
+  gwm distill photos/ detector/ examples=boxes.json use_teacher=false
 
 {IN}
 MODEL a folder or bucket for the detector; default: IN-detector
