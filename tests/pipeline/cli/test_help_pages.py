@@ -32,6 +32,7 @@ ADVICE = {name: re.findall(r"^  (\w+=\S+)", page, re.MULTILINE) for name, page i
 TRIED_ELSEWHERE = {
     "model=START": "extras/adapt/test_adapt.py",
     "examples=FOLDER": "extras/adapt/test_examples.py",
+    "use_teacher=false": "extras/distill/test_without_teacher.py",
     **dict.fromkeys(
         ("model=TEACHER", "examples=FILE", "validation=FILE", "max_frames=640"),
         "extras/distill/test_distill.py",
