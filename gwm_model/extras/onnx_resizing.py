@@ -16,7 +16,7 @@ FIXED_POINT_UNIT = 2**22
 
 CHEAP_RESIZE = """
     input_hw = Cast <to = 7> (input_sides)
-    input_rows = Resize <mode = "linear", antialias = 1, axes = [0, 1]> (image, , , input_hw)
+    input_rows = Resize <mode = "linear", antialias = 1, exclude_outside = 1, axes = [0, 1]> (image, , , input_hw)
 """
 EXACT_RESIZE = """
     first = Constant <value = int64 {0}> ()
