@@ -63,10 +63,12 @@ class CompactDetector:
 
     def description(self) -> dict[str, Any]:
         """Returns the content of its segmenter.json."""
+        # The description is part of a model's digest, and that of a ResNet has never named its network.
+        network = {} if self.network.recipe == RESNET else {"network": self.network.recipe.name}
         return {
             "format_version": FORMAT_VERSION,
             COMPACT_KEY: {
-                "network": self.network.recipe.name,
+                **network,
                 "pyramid": asdict(self.pyramid),
                 "threshold": self.threshold,
                 "min_resemblance": self.min_resemblance,
