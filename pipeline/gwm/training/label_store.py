@@ -7,7 +7,6 @@ Only the ids stay in memory. A label is read when it is needed, with one byte-ra
 """
 
 import hashlib
-import re
 import time
 import zlib
 from contextlib import suppress
@@ -25,8 +24,6 @@ from gwm.io.listing import in_order
 from gwm_model.learning.labeller import FrameLabel
 
 FOLDER = "labels"
-INDEX_NAME = re.compile(r"/[0-9a-f]{32}\.parquet$")
-"""Matches the files that index stored labels. The folder may also hold a user's files."""
 SECONDS_BETWEEN_FILES = 30.0
 KNOWN_LABELS = 4096
 """This many labels stay in memory after they were read, so that a thread can fetch them ahead of their batch."""
@@ -47,7 +44,9 @@ class LabelStore:
         self._files, self._places = list[str](), np.zeros((4, 0), np.int64)
         """The rows of `_places` are the written labels' sorted frame ids, file numbers, and first and last offsets."""
         self._lock, self._read = Lock(), lru_cache(KNOWN_LABELS)(storage.read_bytes)
-        urls = [url for url in storage.list_folder(self._url) if INDEX_NAME.search(url)] if self._url else []
+        urls = (
+            [url for url in storage.list_folder(self._url) if url.endswith(".parquet")] if self._url else []
+        )
         places = []
         for url, content in zip(urls, in_order(storage.read_bytes, urls), strict=True):
             with suppress(pa.ArrowException, OSError, KeyError):  # a damaged file's labels are recomputed

@@ -14,7 +14,9 @@ from gwm_model.extras.onnx_resizing import resizing_graph
 def test_every_pixel_equals_that_of_the_area_resizer(size_px: tuple[int, int]) -> None:
     image = np.random.default_rng(0).integers(256, size=(*size_px, 3), dtype=np.uint8)
     expected = AreaResizer(288)(image)
-    session = onnxruntime.InferenceSession(resizing_graph(288, ir_version=10).SerializeToString())
+    session = onnxruntime.InferenceSession(
+        resizing_graph(288, ir_version=10, is_exact=True).SerializeToString()
+    )
     pixels, input_xy, image_xy = session.run(None, {"image": image})
     assert np.array_equal(pixels[0].transpose(1, 2, 0), expected)
     assert (*input_xy, *image_xy) == (*expected.shape[1::-1], *size_px[::-1])

@@ -37,7 +37,7 @@ NEAR_THE_END = 0.15
 OF_OBJECTS = "objects-"
 """The start of the digest of examples that teach the instance head."""
 TO_KEEP_EMPTY = (
-    f" If they show only background, add keep_empty=true, with at most {MOST_EXAMPLES} examples in all."
+    f" If they show only background, give gwm distill keep_empty=true, with at most {MOST_EXAMPLES} examples."
 )
 
 

@@ -150,7 +150,7 @@ def test_a_majority_of_empty_examples_is_kept_on_request(tmp_path: Path, capsys:
         images=f"{tmp_path}/inputs", output=f"{tmp_path}/out", examples=f"{tmp_path}/boxes.json"
     )
     assert len(checked_examples(config).objects.images) == 1
-    assert "add keep_empty=true" in capsys.readouterr().err
+    assert "gwm distill keep_empty=true" in capsys.readouterr().err
     assert len(checked_examples(replace(config, keep_empty=True)).objects.images) == 3
 
     truth["images"] += [{"id": number, "file_name": f"empty-{number}.png"} for number in range(3, 201)]

@@ -270,7 +270,10 @@ def test_exports_read_from_and_write_to_a_bucket(s3: Any, inputs: Path, tiny_mod
 @pytest.mark.parametrize(
     ("values", "said"),
     [
-        ({"format": "cocoa", "masks": "m"}, r"format=cocoa is not known: it is one of cutouts, .* onnx\."),
+        (
+            {"format": "cocoa", "masks": "m"},
+            r"format=cocoa is not known: it is one of cutouts, .* onnx, onnx_network\.",
+        ),
         ({"format": "coco"}, r"format=coco is exported from masks: give masks= and no other source\."),
         ({"format": "flo", "masks": "m"}, r"format=flo is exported from flow"),
         ({"format": "coco", "masks": "/none"}, r"There is no mask in /none: gwm segment makes it"),
