@@ -4,7 +4,6 @@ A file is replaced or deleted only if `own_files.py` recognises it, or if the ca
 recorded checksum. Any other file stays: writing over it raises InTheWayError, and deleting it does nothing.
 """
 
-import json
 import os
 import posixpath
 import re
@@ -92,7 +91,7 @@ def _holds(url: str, data: bytes) -> bool:
 
 def write_json(url: str, content: Any) -> None:
     """Writes indented JSON as `write_bytes` does, without the secrets that URLs may hold."""
-    write_bytes(url, (without_secrets(json.dumps(content, indent=1)) + "\n").encode())
+    write_bytes(url, storage.encode_json(content))
 
 
 def open_write(url: str, proof: Proof | None = None) -> AbstractContextManager[BinaryIO]:

@@ -16,7 +16,7 @@ from gwm.inputs.archives import ALL_FIELDS
 from gwm.io import storage
 from gwm_model.detector.objects import Category
 
-FILE = "dataset.json"
+FILE = ownership.RECORD
 
 Limits = TypeVar("Limits", bound=DecodeLimits)
 Naming = Literal["full", "stem", "released"]

@@ -319,7 +319,12 @@ def write_bytes(url: str, data: bytes) -> None:
 
 def write_json(url: str, content: Any) -> None:
     """Writes indented JSON atomically, without the secrets that URLs may hold."""
-    write_bytes(url, (without_secrets(json.dumps(content, indent=1)) + "\n").encode())
+    write_bytes(url, encode_json(content))
+
+
+def encode_json(content: Any) -> bytes:
+    """Returns indented JSON, without the secrets that URLs may hold."""
+    return (without_secrets(json.dumps(content, indent=1)) + "\n").encode()
 
 
 @contextlib.contextmanager

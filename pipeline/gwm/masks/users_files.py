@@ -1,5 +1,6 @@
 """Refuses a job whose PNGs or videos, which are named after its inputs, would have the names of a user's files."""
 
+from bisect import bisect_left
 from collections.abc import Iterator
 from functools import partial
 
@@ -28,7 +29,7 @@ def check_files_of_inputs(job: Job[SegmentConfig], inputs: JobInputs) -> None:
         folders[storage.join(output, CUTOUTS)] = ".mov"
     if not folders or len(finished := inputs.manifest()) > MOST_KEPT:
         return
-    existing = {url for url in storage.list_files(output) if url.lower().endswith(SUFFIXES)}
+    existing = sorted(url for url in storage.list_files(output) if url.lower().endswith(SUFFIXES))
     if not existing:
         return
     record = read_record(output)
@@ -44,14 +45,27 @@ def check_files_of_inputs(job: Job[SegmentConfig], inputs: JobInputs) -> None:
 
 
 def _existing_files_of(
-    source: Source, folders: dict[str, str], naming: Naming, existing: set[str]
+    source: Source, folders: dict[str, str], naming: Naming, existing: list[str]
 ) -> Iterator[str]:
-    """Yields the existing files that have the name of an input's results. `folders` have their suffix of videos."""
+    """Yields those of the sorted `existing` URLs that have the name of an input's results.
+
+    `folders` maps each folder of results to the suffix of its videos.
+    """
     for folder, video_suffix in folders.items():
         if source.kind == "archive":
-            prefix = f"{storage.join(folder, source.name)}/"
-            yield from (url for url in existing if url.startswith(prefix))
-        elif source.kind == "image":
-            yield from existing & {file_url(source.name, folder, ".png", naming)}
+            yield from _beginning_with(f"{storage.join(folder, source.name)}/", existing)
+            continue
+        if source.kind == "image":
+            url = file_url(source.name, folder, ".png", naming)
         else:
-            yield from existing & {video_url(source, folder, naming, video_suffix)}
+            url = video_url(source, folder, naming, video_suffix)
+        if next(_beginning_with(url, existing), None) == url:
+            yield url
+
+
+def _beginning_with(prefix: str, urls: list[str]) -> Iterator[str]:
+    """Yields the sorted URLs that begin with a prefix, without looking at the others."""
+    index = bisect_left(urls, prefix)
+    while index < len(urls) and urls[index].startswith(prefix):
+        yield urls[index]
+        index += 1
