@@ -39,7 +39,7 @@ class Cells(NamedTuple):
     """From the cell to the centre of the object that it shows."""
     class_logits: Float[Tensor, "B C h w"]
     embedding: Float[Tensor, "B E"]
-    """The mean of the backbone's deepest features, which describes the whole scene."""
+    """The mean of one stage's features, which describes the whole scene."""
 
 
 def as_cells(output: Float[Tensor, "B K h w"], embedding: Float[Tensor, "B E"]) -> Cells:
@@ -110,7 +110,7 @@ class CompactNetwork(nn.Module):
             features = merge(lateral + F.interpolate(features, lateral.shape[2:])).relu_()
         with torch.autocast(images.device.type, enabled=False):  # in bfloat16, neighbouring scores would tie
             output = self.head(features.float())
-        return as_cells(output, stages[-1].float().mean((2, 3)))
+        return as_cells(output, stages[self.recipe.embedded_stage].float().mean((2, 3)))
 
     def fused(self) -> "CompactNetwork":
         """Returns a copy for inference, in which each batch normalisation is folded into its convolution."""

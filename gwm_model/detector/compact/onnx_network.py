@@ -86,14 +86,16 @@ class GraphWriter:
 
 
 def write_network(graph: GraphWriter, network: CompactNetwork, pixels: str) -> tuple[str, str]:
-    """Adds a fused light network to a graph; returns the head's output and the backbone's deepest features."""
+    """Adds a fused light network to a graph; returns the head's output and the features of its embedding."""
     if not isinstance(backbone := network.backbone, MobileNet):
         raise TypeError("only the light network is written layer by layer")
     centred = graph.node("Sub", pixels, graph.constant(network.mean[None]))
     features = graph.layer(backbone.stem, graph.node("Div", centred, graph.constant(network.std[None])))
+    stages = []
     laterals = []
     for stage, lateral in zip(backbone.stages, network.laterals, strict=True):
         features = graph.layer(stage, features)
+        stages.append(features)
         laterals.append(graph.layer(lateral, features))
     merged = laterals.pop()
     for merge, finer in zip(network.merges, reversed(laterals), strict=True):
@@ -108,7 +110,7 @@ def write_network(graph: GraphWriter, network: CompactNetwork, pixels: str) -> t
             nearest_mode="floor",
         )
         merged = graph.node("Relu", graph.layer(merge, graph.node("Add", finer, enlarged)))
-    return graph.layer(network.head, merged), features
+    return graph.layer(network.head, merged), stages[network.recipe.embedded_stage]
 
 
 class OnnxNetwork:

@@ -18,6 +18,9 @@ class Recipe:
     """The width of the feature pyramid."""
     margin_px: int
     """The context around a window. It covers the receptive field, so that windows change no result."""
+    embedded_stage: int
+    """The backbone's stage whose mean features describe a scene. Training leaves the light network's last stage with
+    about the same mean for all scenes, and its frozen first stage hardly notices how many objects there are."""
     learning_rate: float
     separates_classes: bool
     """Whether mirrored crops teach no class, each class is trained at its own size, and objects of different classes
@@ -29,6 +32,7 @@ RESNET = Recipe(
     backbone="resnet18.a1_in1k",
     channels=64,
     margin_px=144,
+    embedded_stage=2,
     learning_rate=2e-3,
     separates_classes=False,
 )
@@ -37,6 +41,7 @@ LIGHT = Recipe(
     backbone="mobilenetv3_large_100.ra_in1k",
     channels=32,
     margin_px=176,
+    embedded_stage=0,
     learning_rate=6e-3,
     separates_classes=True,
 )

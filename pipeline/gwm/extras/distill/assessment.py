@@ -91,13 +91,11 @@ class Assess(Stage[LabelledSample, Assessment]):
         compared = {name: seen[name].comparison for name in held_out}
         left_out = [name for name in left_out_examples(unit) if name in labelled]
         threshold = self._final_threshold(unit, seen, left_out)
-        detector = replace(trained.compact_detector(), threshold=threshold)
-        if self._teacher:  # the light network's embedding does not tell scenes apart
-            detector = with_scenes(
-                detector,
-                [seen[name].embedding for name in scenes],
-                [seen[name].embedding for name in held_out],
-            )
+        detector = with_scenes(
+            replace(trained.compact_detector(), threshold=threshold),
+            [seen[name].embedding for name in scenes],
+            [seen[name].embedding for name in held_out],
+        )
         figures: dict[str, Any] = {"seconds_per_image": self._speeds(detector, unit, held_out or scenes)}
         class_names = [category.name for category in detector.classes]
         for key, names in (("agreement", held_out), ("training_examples", examples)):
