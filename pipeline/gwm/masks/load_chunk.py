@@ -32,8 +32,9 @@ from gwm_model.stills import Downscaler
 UNDECODABLE = "this frame cannot be decoded"
 OBJECTS_AHEAD = 8
 """Number of images prefetched from a bucket while others are decoded; an S3 client has ten connections."""
-PIXELS_AT_ONCE = 2**24
-"""Frames that are read as still images are decoded at their full size, in groups of so many pixels."""
+PIXELS_AT_ONCE = 2**23
+"""Frames that are read as still images are decoded at their full size, in groups of so many pixels. For each larger
+group, the decoding process would map new memory, which takes nearly as long as decoding it."""
 
 
 class LoadChunk(Stage[Chunk, LoadedChunk]):

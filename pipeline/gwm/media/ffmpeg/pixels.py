@@ -8,6 +8,7 @@ import numpy as np
 import numpy.typing as npt
 from av.video.format import VideoFormat
 from av.video.frame import VideoFrame
+from av.video.plane import VideoPlane
 from av.video.reformatter import ColorRange, Colorspace, Interpolation, VideoReformatter
 from av.video.stream import VideoStream
 
@@ -23,6 +24,9 @@ UNNAMED_COLOURS = 2
 FULL_CHROMA = Interpolation.FULL_CHR_H_INT | Interpolation.FULL_CHR_H_INP
 EXACT = Interpolation.ACCURATE_RND | Interpolation.BITEXACT | FULL_CHROMA
 """Scaler flags that give identical pixels on every CPU, closer to a true area average than the default."""
+SAME_AS_PLANES = ("yuv420p", "yuvj420p", "yuv422p", "yuvj422p", "yuv444p", "yuvj444p", "yuv420p10le")
+"""Unless they are resized, frames in these formats get the same values in planar RGB as in packed RGB, for which FFmpeg
+takes over three times as long."""
 WITH_ALPHA = {"vp8": "libvpx", "vp9": "libvpx-vp9"}
 """The decoders to use for WebM with transparency, which FFmpeg's built-in decoders ignore."""
 
@@ -84,19 +88,33 @@ def upright(
     shrinks = height < frame.height and width < frame.width
     kernel = Interpolation.AREA if shrinks else Interpolation.BICUBIC  # at equal size, chroma still grows
     is_unnamed_hd = frame.colorspace == UNNAMED_COLOURS and frame.height >= HD_LINES
+    if channels == 4 or has_alpha:
+        pixel_format = "rgba"
+    elif (height, width) == (frame.height, frame.width) and frame.format.name in SAME_AS_PLANES:
+        pixel_format = "gbrp"
+    else:
+        pixel_format = "rgb24"
     resized = (reformatter or VideoReformatter()).reformat(
         frame,
         width,
         height,
-        "rgba" if channels == 4 or has_alpha else "rgb24",
+        pixel_format,
         src_colorspace=Colorspace.ITU709 if is_unnamed_hd else None,
         interpolation=kernel | EXACT,
         threads=1,
     )
+    if pixel_format == "gbrp":
+        green, blue, red = map(_as_array, resized.planes)
+        return np.rot90(np.stack([red, green, blue]), turns, (1, 2))
     pixels = np.asarray(resized.to_ndarray(), dtype=np.uint8)
     return np.rot90(Original.of(pixels).shown() if channels < pixels.shape[2] else pixels, turns).transpose(
         2, 0, 1
     )
+
+
+def _as_array(plane: VideoPlane) -> npt.NDArray[np.uint8]:
+    rows = np.frombuffer(memoryview(plane), np.uint8).reshape(plane.height, plane.line_size)
+    return rows[:, : plane.width]
 
 
 def quarter_turns(frame: VideoFrame) -> int:
