@@ -18,7 +18,7 @@ import pyarrow as pa
 from pycocotools import mask as coco
 
 from gwm.formats.dataset import OWN_PREFIX, Dataset, own_column
-from gwm.formats.rle import encode_box, encode_mask, tight_box
+from gwm.formats.rle import encode_boxes, encode_mask, tight_box
 from gwm_model.detector.objects import Box, Category
 
 if TYPE_CHECKING:  # it imports torch
@@ -110,16 +110,18 @@ class ObjectList:
         height_px, width_px = prediction.mask.shape
         size_px = height_px, width_px
         has_confidences = prediction.instances is not None
+        instances = prediction.instances_or_components
+        rles = encode_boxes([(each.mask, each.left, each.top) for each in instances], size_px)
         records = [
             ObjectRecord(
-                rle=encode_box(instance.mask, instance.left, instance.top, size_px),
+                rle=rle,
                 size_px=size_px,
                 extent=Box._make(map(round, instance.box)),
                 confidence=instance.confidence if has_confidences else None,
                 id=number,
                 category=instance.category,
             )
-            for number, instance in enumerate(prediction.instances_or_components, 1)
+            for number, (instance, rle) in enumerate(zip(instances, rles, strict=True), 1)
         ]
         return ObjectList(records, has_confidences, has_classes=bool(prediction.classes))
 

@@ -11,6 +11,8 @@ from pycocotools import mask as coco
 from gwm_model.detector.objects import Box
 
 LONGEST_RUN_CHARACTERS = 7
+CHARACTER_LIMITS = 16 * 32 ** np.arange(LONGEST_RUN_CHARACTERS)
+"""A number from each of these on needs one more character."""
 CONTINUED_CHARACTERS = bytes(range(ord("0") + 32, ord("0") + 64))
 """The characters with the continuation bit, after which the same run length has another character."""
 
@@ -25,12 +27,52 @@ def encode_edges(edges: npt.NDArray[np.int64], height_px: int, width_px: int) ->
 
 def encode_box(mask: npt.NDArray[np.bool_], left: int, top: int, size_px: Sequence[int]) -> bytes:
     """Like `encode_mask`, for an image of this size that is empty outside the box that `mask` fills."""
-    (height, width), start = mask.shape, left * size_px[0] + top
-    stride = min(height + 1, size_px[0])  # an empty pixel ends each column, unless runs go on in the next one
-    pixels = np.zeros(width * stride + 2, np.bool_)
-    pixels[1:-1].reshape(width, stride)[:, :height] = mask.T
-    (edges,) = (pixels[1:] != pixels[:-1]).nonzero()
-    return encode_edges(start + edges + edges // stride * (size_px[0] - stride), *size_px)
+    return encode_boxes([(mask, left, top)], size_px)[0]
+
+
+def encode_boxes(
+    boxes: Sequence[tuple[npt.NDArray[np.bool_], int, int]], size_px: Sequence[int]
+) -> list[bytes]:
+    """Does what `encode_box` does for each of an image's masks with its left and top, in a fraction of the time."""
+    if not boxes:
+        return []
+    height_px, width_px = size_px
+    layouts = []
+    by_mask = []
+    for mask, left, top in boxes:
+        height, width = mask.shape
+        stride = min(
+            height + 1, height_px
+        )  # an empty pixel ends each column, unless runs go on in the next one
+        pixels = np.zeros(width * stride + 2, np.bool_)
+        pixels[1:-1].reshape(width, stride)[:, :height] = mask.T
+        by_mask.append((pixels[1:] != pixels[:-1]).nonzero()[0])
+        layouts.append((left * height_px + top, stride))
+    num_edges = np.array([*map(len, by_mask)])
+    starts, strides = np.repeat(layouts, num_edges, 0).T
+    edges = np.concatenate(by_mask)
+    edges += starts + edges // strides * (height_px - strides)
+
+    # Each mask's runs end at its edges, and at the end of the image.
+    ends = np.insert(edges, num_edges.cumsum(), height_px * width_px)
+    places = np.arange(len(ends)) - (np.cumsum(num_edges + 1) - num_edges - 1).repeat(num_edges + 1)
+    runs = np.where(places == 0, ends, np.diff(ends, prepend=0))
+    is_stored = (places == 0) | (runs > 0)
+    return _compressed(runs[is_stored], places[is_stored])
+
+
+def _compressed(runs: npt.NDArray[np.int64], places: npt.NDArray[np.int64]) -> list[bytes]:
+    """Returns the COCO RLE strings of several masks, given all their run lengths and the place of each in its mask."""
+    numbers = np.where(places > 2, runs - np.roll(runs, 2), runs)
+    magnitudes = np.maximum(numbers, ~numbers)
+    lengths = 1 + CHARACTER_LIMITS.searchsorted(magnitudes, side="right")
+    stops = lengths.cumsum()
+    starts = stops - lengths
+    shifts = 5 * (np.arange(stops[-1]) - starts.repeat(lengths))
+    codes = (numbers.repeat(lengths) >> shifts & 31) + 32
+    codes[stops - 1] -= 32
+    text = (codes + ord("0")).astype(np.uint8).tobytes()
+    return [text[start:stop] for start, stop in pairwise([*starts[places == 0].tolist(), len(text)])]
 
 
 def encode_mask(mask: npt.NDArray[np.bool_]) -> bytes:

@@ -16,7 +16,7 @@ from gwm.formats.masks import (
     mask_rows,
     mask_table,
 )
-from gwm.formats.rle import encode_box, is_empty
+from gwm.formats.rle import encode_box, encode_boxes, is_empty
 from gwm_model import Prediction
 from gwm_model.images import decode_image
 from gwm_model.postprocessing.components import separate_objects
@@ -111,3 +111,17 @@ def test_components_are_encoded_as_a_prediction_lists_them() -> None:
     assert np.array_equal(found.masks, separate_objects(found.mask))
     assert columns["objects_rle"] == [*map(encode_mask, found.objects)]
     assert columns["object_boxes"] == (found.boxes - [0, 0, 1, 1]).tolist()
+
+
+@pytest.mark.parametrize("size_px", [(5, 6), (40, 30), (3000, 700)])
+def test_boxes_that_are_encoded_together_get_the_strings_of_pycocotools(size_px: tuple[int, int]) -> None:
+    random = np.random.default_rng(0)
+    boxes = [(np.ones(size_px, bool), 0, 0), (np.zeros((0, 0), bool), 0, 0)]
+    for share in (0.0, 0.1, 0.5, 0.9, 1.0):
+        for left, top in ((0, 0), (1, 0), (size_px[1] - 4, size_px[0] - 5)):
+            boxes.append((random.uniform(size=(5, 4)) < share, left, top))
+    for (part, left, top), rle in zip(boxes, encode_boxes(boxes, size_px), strict=True):
+        whole = np.zeros(size_px, bool)
+        whole[top : top + part.shape[0], left : left + part.shape[1]] = part
+        assert rle == encode_mask(whole)
+    assert encode_boxes([], size_px) == []
