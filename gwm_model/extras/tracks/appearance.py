@@ -30,25 +30,27 @@ def appearance_descriptors(
         owners: for each pixel, the index of its object in `boxes`.
         boxes: the objects' boxes.
     """
-    red, green, blue = ROOTS.take(colours.T)
+    red, green, blue = (ROOTS.take(channel) for channel in colours.T)
     brightness = (red + green + blue) / 3
     red_green = 0.5 + 2.5 * (red - green)
     blue_yellow = 0.5 + 2.5 * (blue - (red + green) / 2)
 
-    tops = boxes[:, 1].take(owners)
-    heights = (boxes[:, 3] - boxes[:, 1]).take(owners)
+    tops = boxes[:, 1].astype(float).take(owners)
+    heights = (boxes[:, 3] - boxes[:, 1]).astype(float).take(owners)
     bands = (NUM_BANDS * (y + 0.5 - tops) / heights).clip(0, NUM_BANDS - 1).astype(int)
-    first_bins = (owners * NUM_BANDS + bands) * (NUM_CHANNELS * NUM_BINS)
+    first_bins = (owners * NUM_BANDS + bands) * NUM_BINS
+    num_bins = len(boxes) * NUM_BANDS * NUM_BINS
 
-    counts = np.zeros(len(boxes) * DESCRIPTOR_LENGTH)
-    for channel, values in enumerate((brightness, red_green, blue_yellow)):
+    by_channel = []
+    for values in (brightness, red_green, blue_yellow):
         # Each value is shared between its two nearest bins.
         places = values.clip(0, 0.999) * (NUM_BINS - 1)
         lower_bins = places.astype(int)
-        upper_weights = places - lower_bins
-        indices = first_bins + channel * NUM_BINS + lower_bins
-        weights = np.concatenate([1 - upper_weights, upper_weights])
-        counts += np.bincount(np.concatenate([indices, indices + 1]), weights, len(counts))
-    histograms = counts.reshape(-1, NUM_BINS)
+        indices = first_bins + lower_bins
+        passed_up = np.bincount(indices, places - lower_bins, num_bins)
+        counts = np.bincount(indices, minlength=num_bins) - passed_up
+        counts[1:] += passed_up[:-1]
+        by_channel.append(counts.reshape(-1, NUM_BINS))
+    histograms = np.hstack(by_channel).reshape(-1, NUM_BINS)
     normalised = histograms / (histograms.sum(1, keepdims=True) + 1)
     return np.asarray(255 * np.sqrt(normalised)).reshape(len(boxes), -1)

@@ -8,11 +8,10 @@ from collections.abc import Mapping, Sequence
 from itertools import pairwise
 
 import numpy as np
-from scipy.optimize import linear_sum_assignment
 from scipy.sparse import csr_matrix
 from scipy.sparse.csgraph import min_weight_full_bipartite_matching
 
-from gwm_model.extras.tracks.joins import CONSECUTIVE_STEPS, ENDPOINT, MAX_COST, join_costs
+from gwm_model.extras.tracks.joins import CONSECUTIVE_STEPS, MAX_COST, join_costs
 from gwm_model.extras.tracks.window import MOTION_S, Track, Window
 from gwm_model.postprocessing.boxes import centre, ious, padded, size
 
@@ -57,10 +56,10 @@ def build_tracklets(window: Window) -> list[Track]:
             extrapolation = (time_s - times_s[last]) / (time_s - times_s[earlier])
             shifts = (centres[last] - centres[earlier]) * extrapolation[:, None]
             overlaps = ious(padded_boxes[last] + np.tile(shifts, 2), padded_boxes[rows])
-            for i, j in enumerate(overlaps.argmax(1)):
-                has_same_size = abs(log_sizes[last[i]] - log_sizes[rows[j]]) < MAX_LOG_SIZE_CHANGE
-                if has_same_size and _is_unambiguous(overlaps, i, j):
-                    continued[rows[j]] = active[i]
+            best = overlaps.argmax(1)
+            has_same_size = abs(log_sizes[last] - log_sizes[rows][best]) < MAX_LOG_SIZE_CHANGE
+            is_continued = has_same_size & _are_unambiguous(overlaps, best)
+            continued = {rows[best[i]]: active[i] for i in np.flatnonzero(is_continued)}
         active = [continued.get(row, []) for row in rows]
         tracklets += [tracklet for tracklet in active if not tracklet]
         for tracklet, row in zip(active, rows, strict=True):
@@ -68,12 +67,13 @@ def build_tracklets(window: Window) -> list[Track]:
     return tracklets
 
 
-def _is_unambiguous(overlaps: np.ndarray, i: int, j: int) -> bool:
-    """Tells whether an IoU is high enough, and far above all others in its row and in its column."""
-    if not overlaps[i, j] > MIN_IOU:
-        return False
-    rival_iou = overlaps[i, j] - MIN_IOU_LEAD
-    return bool((overlaps[i] > rival_iou).sum() == (overlaps[:, j] > rival_iou).sum() == 1)
+def _are_unambiguous(overlaps: np.ndarray, best: np.ndarray) -> np.ndarray:
+    """Tells for each row whether the IoU in its `best` column is high enough, and far above all others in both."""
+    best_ious = overlaps.max(1)
+    rival_ious = best_ious - MIN_IOU_LEAD
+    leads_row = (overlaps > rival_ious[:, None]).sum(1) == 1
+    leads_column = (overlaps[:, best] > rival_ious).sum(0) == 1
+    return np.asarray((best_ious > MIN_IOU) & leads_row & leads_column)
 
 
 def mean_speed(window: Window, tracks: Sequence[Track]) -> float:
@@ -96,8 +96,8 @@ def _candidate_costs(
     window: Window, tracks: Sequence[Track], max_hidden_s: float, max_cost: float
 ) -> dict[Pair, float]:
     """Returns the cost of each join that is within both limits. A track that has an ID cannot continue another."""
-    ends = np.array([window.end_of(track) for track in tracks], ENDPOINT)
-    starts = np.array([window.start_of(track) for track in tracks], ENDPOINT)
+    ends = window.ends_of(tracks)
+    starts = window.starts_of(tracks)
     is_new = np.array([not window.has_id(track) for track in tracks], bool)
     max_gap_s = max_hidden_s + CONSECUTIVE_STEPS * window.settings.step_s
     candidates = {}
@@ -106,7 +106,7 @@ def _candidate_costs(
         gaps_s = starts["time_s"] - ends["time_s"][batch, None]
         may_follow = (gaps_s > 0) & (gaps_s < max_gap_s) & is_new
         reachable = np.flatnonzero(may_follow.any(0))
-        costs = join_costs(ends[batch], starts[reachable], window.settings.step_s, window.tempo)
+        costs = join_costs(ends.take(batch), starts.take(reachable), window.settings.step_s, window.tempo)
         for i, j in np.argwhere(may_follow[:, reachable] & (costs < max_cost)):
             candidates[int(batch[i]), int(reachable[j])] = float(costs[i, j])
     return candidates
@@ -184,6 +184,8 @@ def limit_track_count(window: Window, tracks: list[Track], num_objects: int) -> 
     This is one assignment of a successor (column) to each track (row). The extra rows begin the resulting tracks, the
     extra columns end them, and a track that is its own successor is dropped.
     """
+    from scipy.optimize import linear_sum_assignment  # slow to import
+
     num_tracks = len(tracks)
     if num_tracks <= num_objects:
         return tracks

@@ -135,7 +135,9 @@ def _passes_narrow_occluder(
     front_boxes = padded(front["box"][[0, -1]], NEARBY_PADDING)
     if not intersections(back_boxes, front_boxes).diagonal().all():
         return False
-    similarity = window.end_of(earlier.tolist())["appearance"] @ window.start_of(later.tolist())["appearance"]
+    (end,) = window.ends_of([earlier.tolist()])
+    (start,) = window.starts_of([later.tolist()])
+    similarity = end["appearance"] @ start["appearance"]
     return bool(similarity > MIN_APPEARANCE_SIMILARITY)
 
 

@@ -43,25 +43,33 @@ ENDPOINT = np.dtype(
 """The state of an object at the start or the end of a tracklet."""
 
 
-def estimate_endpoint(
+def estimate_endpoints(
     times_s: np.ndarray, detections: np.ndarray, num_motion_frames: int, tempo: float
 ) -> np.ndarray:
-    """Returns the ENDPOINT at the first of a tracklet's detections. For its end, pass them in reverse order.
+    """Returns the ENDPOINT at the first detection of each tracklet (row). For their ends, reverse the rows.
 
     The first `num_motion_frames` detections give the motion and the size, and all of them give the appearance.
     """
-    boxes = detections["box"][:num_motion_frames].astype(float)
+    boxes = detections["box"][:, :num_motion_frames].astype(float)
     centres = centre(boxes)
-    centred_s = times_s[:num_motion_frames] - times_s[:num_motion_frames].mean()
-    ridge = 0.002 * len(boxes) / tempo**2
-    velocity = centred_s @ centres / (centred_s @ centred_s + ridge)
+    motion_times_s = times_s[:, :num_motion_frames]
+    centred_s = motion_times_s - motion_times_s.mean(1, keepdims=True)
+    ridge = 0.002 * boxes.shape[1] / tempo**2
+    velocities = (centred_s[:, None] @ centres)[:, 0] / (np.vecdot(centred_s, centred_s) + ridge)[:, None]
+    appearances = (detections["appearance"] * detections["score"][..., None] ** 2).sum(1)
+    norms = np.sqrt(np.vecdot(appearances, appearances))
+
+    endpoints = np.zeros(len(detections), ENDPOINT)
+    endpoints["time_s"] = times_s[:, 0]
+    endpoints["box"] = boxes[:, 0]
+    endpoints["at_border"] = detections["at_border"][:, 0]
     # Halfway between the first centre and the fitted line.
-    position = (centres[0] + centres.mean(0) + velocity * centred_s[0]) / 2
-    appearance = (detections["appearance"] * detections["score"][:, None] ** 2).sum(0)
-    appearance /= np.linalg.norm(appearance) + 1e-9
-    outermost = times_s[0], boxes[0], detections["at_border"][0]
-    has_velocity = len(boxes) > 1
-    return np.array((*outermost, position, velocity, has_velocity, size(boxes).mean(), appearance), ENDPOINT)
+    endpoints["position"] = (centres[:, 0] + centres.mean(1) + velocities * centred_s[:, :1]) / 2
+    endpoints["velocity"] = velocities
+    endpoints["has_velocity"] = boxes.shape[1] > 1
+    endpoints["size"] = size(boxes).mean(1)
+    endpoints["appearance"] = appearances / (norms[:, None] + 1e-9)
+    return endpoints
 
 
 def join_costs(ends: np.ndarray, starts: np.ndarray, step_s: float, tempo: float) -> np.ndarray:

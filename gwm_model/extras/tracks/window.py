@@ -1,12 +1,13 @@
 """The table of detections on which linking works: a window of frames, and the ends of the tracks that lead into it."""
 
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
 
-from gwm_model.extras.tracks.joins import estimate_endpoint
+from gwm_model.extras.tracks.joins import ENDPOINT, estimate_endpoints
 
 MOTION_S = 0.7
 """This much of a tracklet's end gives its velocity and size."""
@@ -66,7 +67,8 @@ class Window:
         """How many times faster than pedestrians the objects move. Built-in durations shrink by it, options do not."""
         self.merged_into: dict[int, int] = {}
         """For each row of a track that was merged with a duplicate, the row that now stands for it in its frame."""
-        self._endpoints: dict[tuple[int, ...], np.ndarray] = {}
+        self._endpoints: dict[tuple[int, ...], bytes] = {}
+        """The ENDPOINT that follows from some rows. NumPy joins bytes much faster than single records."""
 
     def has_id(self, track: Track) -> bool:
         """Tells whether a track began in an earlier window. Its ID is then final, so it must not be dropped."""
@@ -76,16 +78,22 @@ class Window:
         """Converts a duration that suits pedestrians to a number of frames at the window's tempo, and at least 3."""
         return max(3, round(seconds / self.tempo / self.settings.step_s))
 
-    def start_of(self, track: Track) -> np.ndarray:
-        """Returns the ENDPOINT at a track's first detection. Results are cached."""
-        rows = track[: self.frames_in(APPEARANCE_S)]
-        key = tuple(rows)
-        if key not in self._endpoints:
-            self._endpoints[key] = estimate_endpoint(
-                self.times_s[rows], self.detections[rows], self.frames_in(MOTION_S), self.tempo
+    def starts_of(self, tracks: Sequence[Track]) -> np.ndarray:
+        """Returns the ENDPOINT at each track's first detection. Results are cached."""
+        num_frames = self.frames_in(APPEARANCE_S)
+        keys = [tuple(track[:num_frames]) for track in tracks]
+        missing_by_length = defaultdict[int, list[tuple[int, ...]]](list)
+        for key in keys:
+            if key not in self._endpoints:
+                missing_by_length[len(key)].append(key)
+        for missing in missing_by_length.values():
+            rows = np.array(missing)
+            endpoints = estimate_endpoints(
+                self.times_s[rows], self.detections.take(rows), self.frames_in(MOTION_S), self.tempo
             )
-        return self._endpoints[key]
+            self._endpoints |= {key: each.tobytes() for key, each in zip(missing, endpoints, strict=True)}
+        return np.frombuffer(b"".join(self._endpoints[key] for key in keys), ENDPOINT)
 
-    def end_of(self, track: Track) -> np.ndarray:
-        """Returns the ENDPOINT at a track's last detection."""
-        return self.start_of(track[::-1])
+    def ends_of(self, tracks: Sequence[Track]) -> np.ndarray:
+        """Returns the ENDPOINT at each track's last detection."""
+        return self.starts_of([track[::-1] for track in tracks])
