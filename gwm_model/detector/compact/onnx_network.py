@@ -3,6 +3,7 @@
 The graph is written layer by layer, because tracing it with torch would take several seconds in every process.
 """
 
+from copy import deepcopy
 from threading import Lock
 from typing import Any
 
@@ -16,6 +17,7 @@ from torch import Tensor, nn
 
 from gwm_model.detector.compact.mobilenet import InvertedResidual, MobileNet
 from gwm_model.detector.compact.network import Cells, CompactNetwork, as_cells
+from gwm_model.detector.compact.scale import MULTIPLE_PX
 
 OPSET = 17
 IR_VERSION = 8
@@ -32,6 +34,7 @@ class GraphWriter:
     def __init__(self) -> None:
         self._nodes: list[onnx.NodeProto] = []
         self._weights: list[onnx.TensorProto] = []
+        self._shapes: list[onnx.ValueInfoProto] = []
 
     def constant(self, values: Tensor) -> str:
         """Adds a constant."""
@@ -44,6 +47,11 @@ class GraphWriter:
         name = name or f"{operator}_{len(self._nodes)}"
         self._nodes.append(helper.make_node(operator, inputs, [name], **attributes))
         return name
+
+    def declare_equal_shapes(self, maps: list[str], num_channels: int) -> None:
+        """Declares that feature maps have one shape, so that a runtime may add them within a convolution."""
+        shape = [f"{maps[0]}_batch", num_channels, f"{maps[0]}_height", f"{maps[0]}_width"]
+        self._shapes += [helper.make_tensor_value_info(name, onnx.TensorProto.FLOAT, shape) for name in maps]
 
     def layer(self, layer: nn.Module, features: str) -> str:
         """Adds a layer of a fused network."""
@@ -81,34 +89,50 @@ class GraphWriter:
                 helper.make_tensor_value_info(name, onnx.TensorProto.FLOAT, shapes[name]) for name in shapes
             ]
 
-        graph = helper.make_graph(self._nodes, "detector", declared(inputs), declared(outputs), self._weights)
+        graph = helper.make_graph(
+            self._nodes,
+            "detector",
+            declared(inputs),
+            declared(outputs),
+            self._weights,
+            value_info=self._shapes,
+        )
         return helper.make_model(graph, ir_version=IR_VERSION, opset_imports=[helper.make_opsetid("", OPSET)])
 
 
-def write_network(graph: GraphWriter, network: CompactNetwork, pixels: str) -> tuple[str, str]:
-    """Adds a fused light network to a graph; returns the head's output and the features of its embedding."""
+def write_network(
+    graph: GraphWriter, network: CompactNetwork, pixels: str, *, halves_evenly: bool = False
+) -> tuple[str, str]:
+    """Adds a fused light network to a graph; returns the head's output and the features of its embedding.
+
+    With `halves_evenly`, the sides of the input must be multiples of 16. ONNX Runtime then keeps its fast layout of
+    channels throughout the feature pyramid.
+    """
     if not isinstance(backbone := network.backbone, MobileNet):
         raise TypeError("only the light network is written layer by layer")
-    centred = graph.node("Sub", pixels, graph.constant(network.mean[None]))
-    features = graph.layer(backbone.stem, graph.node("Div", centred, graph.constant(network.std[None])))
+    stem = deepcopy(backbone.stem)
+    stem.get_parameter("0.0.weight").div_(network.std)
+    features = graph.layer(stem, graph.node("Sub", pixels, graph.constant(network.mean[None])))
     stages = []
-    laterals = []
-    for stage, lateral in zip(backbone.stages, network.laterals, strict=True):
+    for stage in backbone.stages:
         features = graph.layer(stage, features)
         stages.append(features)
-        laterals.append(graph.layer(lateral, features))
-    merged = laterals.pop()
+    *laterals, merged = map(graph.layer, network.laterals, stages)
     for merge, finer in zip(network.merges, reversed(laterals), strict=True):
+        if halves_evenly:
+            size = [graph.constant(torch.tensor([1.0, 1.0, 2.0, 2.0]))]
+        else:
+            size = ["", graph.node("Shape", finer)]
         enlarged = graph.node(
             "Resize",
             merged,
             "",
-            "",
-            graph.node("Shape", finer),
+            *size,
             mode="nearest",
             coordinate_transformation_mode="asymmetric",
             nearest_mode="floor",
         )
+        graph.declare_equal_shapes([finer, enlarged], network.recipe.channels)
         merged = graph.node("Relu", graph.layer(merge, graph.node("Add", finer, enlarged)))
     return graph.layer(network.head, merged), stages[network.recipe.embedded_stage]
 
@@ -117,31 +141,40 @@ class OnnxNetwork:
     """Computes what a fused light network does, on a CPU and with as many threads as torch has at that time."""
 
     def __init__(self, network: CompactNetwork) -> None:
-        graph = GraphWriter()
-        output, features = write_network(graph, network, "pixels")
-        embedding = graph.node("Flatten", graph.node("GlobalAveragePool", features))
-        outputs: dict[str, list[int | str]] = {output: ["B", "K", "h", "w"], embedding: ["B", "E"]}
-        self._graph = graph.model({"pixels": ["B", 3, "H", "W"]}, outputs).SerializeToString()
-        self._sessions: dict[int, onnxruntime.InferenceSession] = {}
+        self._graphs = {evenly: _serialised(network, halves_evenly=evenly) for evenly in (False, True)}
+        self._sessions: dict[tuple[bool, int], onnxruntime.InferenceSession] = {}
 
     def __getstate__(self) -> dict[str, Any]:
-        return {"_graph": self._graph, "_sessions": {}}
+        return {"_graphs": self._graphs, "_sessions": {}}
 
     def __call__(self, images: Shaped[Tensor, "B 3 H W"]) -> Cells:
         """Predicts the cells of a batch."""
-        pixels = np.ascontiguousarray(images.numpy(), np.float32)
-        output, embedding = self._session(torch.get_num_threads()).run(None, {"pixels": pixels})
+        pixels = np.ascontiguousarray(images.numpy()).astype(np.float32, copy=False)
+        halves_evenly = all(side % MULTIPLE_PX == 0 for side in images.shape[2:])
+        output, embedding = self._session(halves_evenly, torch.get_num_threads()).run(
+            None, {"pixels": pixels}
+        )
         return as_cells(torch.from_numpy(output), torch.from_numpy(embedding))
 
-    def _session(self, num_threads: int) -> onnxruntime.InferenceSession:
+    def _session(self, halves_evenly: bool, num_threads: int) -> onnxruntime.InferenceSession:
+        key = halves_evenly, num_threads
         with _opening:
-            if num_threads not in self._sessions:
+            if key not in self._sessions:
                 options = onnxruntime.SessionOptions()
                 options.intra_op_num_threads = num_threads
                 options.log_severity_level = ERRORS_ONLY
                 # Threads that spin between images would take the cores from decoding and masks.
                 options.add_session_config_entry("session.force_spinning_stop", "1")
-                self._sessions[num_threads] = onnxruntime.InferenceSession(
-                    self._graph, options, providers=["CPUExecutionProvider"]
+                self._sessions[key] = onnxruntime.InferenceSession(
+                    self._graphs[halves_evenly], options, providers=["CPUExecutionProvider"]
                 )
-            return self._sessions[num_threads]
+            return self._sessions[key]
+
+
+def _serialised(network: CompactNetwork, *, halves_evenly: bool) -> bytes:
+    """Returns the graph from `pixels` to the head's output and the embedding."""
+    graph = GraphWriter()
+    output, features = write_network(graph, network, "pixels", halves_evenly=halves_evenly)
+    embedding = graph.node("Flatten", graph.node("GlobalAveragePool", features))
+    outputs: dict[str, list[int | str]] = {output: ["B", "K", "h", "w"], embedding: ["B", "E"]}
+    return bytes(graph.model({"pixels": ["B", 3, "H", "W"]}, outputs).SerializeToString())
