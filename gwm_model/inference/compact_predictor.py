@@ -135,6 +135,7 @@ class CompactPredictor(Predictor):
                 embedding=embedding.numpy(),
                 is_unfamiliar=self._is_unfamiliar(embedding),
                 separates_classes=self.detector.separates_classes,
+                is_light=self.network.recipe == LIGHT,
             )
             for index, embedding in enumerate(embeddings[0])
         ]

@@ -1,18 +1,18 @@
 """From the network's cells to final boxes: a threshold, and non-maximum suppression.
 
 Every cell above the threshold takes part: local maxima alone would miss objects that overlap.
-All of it is written in torch, so that the ONNX graph is this same code.
+With `torchvision_nms`, all of it is written in torch, so that the ONNX graph is this same code.
 """
 
-from collections.abc import Iterator, Sequence
-from itertools import product
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
+import cv2
+import numpy as np
 import torch
 from jaxtyping import Float, Int64, Shaped
 from torch import Tensor
 from torch.nn import functional as F
-from torchvision.ops import nms
 
 from gwm_model.detector.compact.network import STRIDE_PX, Cells
 from gwm_model.detector.compact.scale import LEVEL_FACTOR, Pyramid
@@ -30,8 +30,12 @@ AVERAGED_IOU = 0.7
 SCORE = 0
 CLASS_INDEX = 1
 DISTANCES = slice(2, 6)
+BOX_MAPS = slice(0, 6)
 MASK_MAPS = slice(6, 9)
 """The channels of `as_maps`. The last three are the mask's logit, and the offset in x and y."""
+
+Nms = Callable[[Tensor, Tensor, float], Tensor]
+"""Boxes, their confidences and an IoU -> the indices of the boxes that are kept, the most confident first."""
 
 
 class Detections(NamedTuple):
@@ -60,15 +64,31 @@ def as_maps(cells: Cells) -> Float[Tensor, "B 9 h w"]:
     )
 
 
+def torchvision_nms(boxes: Float[Tensor, "N 4"], confidences: Tensor, iou: float) -> Tensor:
+    """Suppresses boxes with the operator that ONNX graphs and ResNet detectors use."""
+    from torchvision.ops import nms
+
+    return torch.as_tensor(nms(boxes, confidences, iou))
+
+
+def opencv_nms(boxes: Float[Tensor, "N 4"], confidences: Tensor, iou: float) -> Tensor:
+    """Suppresses the same boxes except for rounding, and spares the seconds that torchvision takes to import."""
+    as_xywh = boxes.numpy().astype(float)
+    as_xywh[:, 2:] -= as_xywh[:, :2]
+    kept = cv2.dnn.NMSBoxes(as_xywh, confidences.numpy(), 0, iou)  # type: ignore[arg-type]
+    return torch.from_numpy(np.array(kept, np.int64))
+
+
 def detect(
-    levels: Sequence[Float[Tensor, "9 _ _"]],
+    levels: Sequence[Float[Tensor, "K _ _"]],
     pyramid: Pyramid,
     threshold: float,
     min_confidence: float,
     *,
     separates_classes: bool = False,
+    nms: Nms = torchvision_nms,
 ) -> Detections:
-    """Returns the boxes in the maps of one image, the most confident first. `threshold` is the detector's."""
+    """Returns the boxes in the BOX_MAPS of one image, the most confident first. `threshold` is the detector's."""
     by_level = []
     for level, maps in enumerate(levels):
         confidences = calibrated_confidence(maps[SCORE], threshold)
@@ -78,7 +98,7 @@ def detect(
         rows, columns = is_candidate.nonzero().unbind(1)
         boxes = _boxes_at(maps, rows, columns)
         classes = maps[CLASS_INDEX][rows, columns] if separates_classes else None
-        winners = _unsuppressed(boxes, confidences[rows, columns], classes)
+        winners = _unsuppressed(boxes, confidences[rows, columns], classes, nms)
         rows = rows[winners]
         columns = columns[winners]
         by_level.append(
@@ -90,33 +110,37 @@ def detect(
             )
         )
     found = Detections(*map(torch.cat, zip(*by_level, strict=True)))
-    kept = _unsuppressed(found.boxes, found.confidences, found.class_indices if separates_classes else None)
+    kept = _unsuppressed(
+        found.boxes, found.confidences, found.class_indices if separates_classes else None, nms
+    )
     return Detections(*(values[kept] for values in found))
 
 
-def _unsuppressed(boxes: Float[Tensor, "N 4"], confidences: Tensor, classes: Tensor | None) -> Tensor:
+def _unsuppressed(
+    boxes: Float[Tensor, "N 4"], confidences: Tensor, classes: Tensor | None, nms: Nms
+) -> Tensor:
     """Returns the indices of the boxes that non-maximum suppression keeps, the most confident first."""
     if classes is None:
-        return torch.as_tensor(nms(boxes, confidences, NMS_IOU))
+        return nms(boxes, confidences, NMS_IOU)
     # Each class moves to a place of its own. The padding gives an empty image a maximum.
     spacing = 2 * F.pad(boxes.flatten().abs(), (0, 1)).max()
-    kept: Tensor = nms(boxes + spacing * classes[:, None], confidences, NMS_IOU)
+    kept = nms(boxes + spacing * classes[:, None], confidences, NMS_IOU)
     return kept[nms(boxes[kept], confidences[kept], ACROSS_CLASSES_IOU)]
 
 
-def _boxes_at(maps: Float[Tensor, "9 h w"], rows: Tensor, columns: Tensor) -> Float[Tensor, "... 4"]:
+def _boxes_at(maps: Float[Tensor, "K h w"], rows: Tensor, columns: Tensor) -> Float[Tensor, "... 4"]:
     centres = (torch.stack([columns, rows], -1) + 0.5) * STRIDE_PX
     distances = maps[DISTANCES].permute(1, 2, 0)[rows, columns]
     return torch.cat([centres - distances[..., :2], centres + distances[..., 2:]], -1)
 
 
-def _averaged_boxes(maps: Float[Tensor, "9 h w"], rows: Tensor, columns: Tensor) -> Float[Tensor, "N 4"]:
+def _averaged_boxes(maps: Float[Tensor, "K h w"], rows: Tensor, columns: Tensor) -> Float[Tensor, "N 4"]:
     """Averages the box of each of these cells with the nearby boxes that agree with it, as weighted NMS does."""
-    shifts = torch.tensor([*product(range(-AVERAGED_RADIUS, AVERAGED_RADIUS + 1), repeat=2)])
-    near_rows = (rows[:, None] + shifts[:, 0]).clamp(0, maps.shape[1] - 1)
-    near_columns = (columns[:, None] + shifts[:, 1]).clamp(0, maps.shape[2] - 1)
+    shifts = torch.arange(-AVERAGED_RADIUS, AVERAGED_RADIUS + 1)
+    near_rows = (rows[:, None] + shifts.repeat_interleave(len(shifts))).clamp(0, maps.shape[1] - 1)
+    near_columns = (columns[:, None] + shifts.repeat(len(shifts))).clamp(0, maps.shape[2] - 1)
     near = _boxes_at(maps, near_rows, near_columns)
-    winners = _boxes_at(maps, rows, columns)[:, None]
+    winners = near[:, len(shifts) ** 2 // 2, None]
     overlap = _area(torch.maximum(near, winners)[..., :2], torch.minimum(near, winners)[..., 2:])
     union = _area(near[..., :2], near[..., 2:]) + _area(winners[..., :2], winners[..., 2:]) - overlap
     weights = (maps[SCORE][near_rows, near_columns].square() * (overlap > AVERAGED_IOU * union))[..., None]

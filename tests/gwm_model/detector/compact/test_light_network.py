@@ -60,6 +60,7 @@ def decoded_targets(labelled: LabelledImage) -> list[Instance]:
         embedding=np.zeros(1),
         is_unfamiliar=False,
         separates_classes=True,
+        is_light=True,
     )
     return output.decode(DecodingRequest(size_px=labelled.size_px))
 
