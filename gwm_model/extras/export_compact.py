@@ -13,7 +13,6 @@ from gwm_model.config import MIN_CONFIDENCE
 from gwm_model.detector.compact.boxes import as_maps, detect, in_image, levels_of
 from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.compact.network import HEAD_CHANNELS, INITIAL_SCORE_LOGIT, LOG_DISTANCE_RANGE, UNIT_PX
-from gwm_model.detector.compact.recipes import RESNET
 from gwm_model.detector.compact.scale import LEVEL_FACTOR, MULTIPLE_PX
 from gwm_model.extras.export import OPSET
 from gwm_model.inference.compact_predictor import CompactPredictor
@@ -71,8 +70,8 @@ def export_compact_onnx(detector: CompactDetector) -> bytes:
     for node in program.model.graph.all_nodes():
         node.metadata_props.clear()  # stack traces, with the paths of this machine
     network = program.model_proto
-    is_exact = detector.network.recipe == RESNET  # its graph is released with exactly the job's boxes
-    resizing = resizing_graph(detector.pyramid.side_px, network.ir_version, is_exact=is_exact)
+    resizer = CompactPredictor(detector=detector, network=detector.network).downscaler
+    resizing = resizing_graph(resizer, network.ir_version)
     resizing = onnx.compose.add_prefix(resizing, "resizing/", rename_inputs=False)
     model = onnx.compose.merge_models(resizing, network, [(f"resizing/{name}", name) for name in inputs])
     if detector.classes:
