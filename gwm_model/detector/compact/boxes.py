@@ -75,7 +75,7 @@ def opencv_nms(boxes: Float[Tensor, "N 4"], confidences: Tensor, iou: float) -> 
     """Suppresses the same boxes except for rounding, and spares the seconds that torchvision takes to import."""
     as_xywh = boxes.numpy().astype(float)
     as_xywh[:, 2:] -= as_xywh[:, :2]
-    kept = cv2.dnn.NMSBoxes(as_xywh, confidences.numpy(), 0, iou)  # type: ignore[arg-type]
+    kept = cv2.dnn.NMSBoxes(as_xywh.tolist(), confidences.tolist(), 0, iou)
     return torch.from_numpy(np.array(kept, np.int64))
 
 

@@ -201,7 +201,9 @@ def _interpolated(
 ) -> np.ndarray:
     """Returns maps on a finer grid, given the affine transform from its points to their cells."""
     flags = cv2.INTER_LINEAR | cv2.WARP_INVERSE_MAP
-    return cv2.warpAffine(maps, to_cells, (width, height), flags=flags, borderMode=cv2.BORDER_REPLICATE)
+    return np.asarray(
+        cv2.warpAffine(maps, to_cells, (width, height), flags=flags, borderMode=cv2.BORDER_REPLICATE)
+    )
 
 
 @lru_cache(maxsize=1024)
