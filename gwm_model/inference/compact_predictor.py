@@ -1,9 +1,11 @@
 """The predictor of a compact detector, which runs its network on each level of an image pyramid."""
 
+import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Self
+from itertools import product
+from typing import NamedTuple, Self
 
 import numpy as np
 import torch
@@ -12,7 +14,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from gwm_model.cores import on_device, survive_fork
-from gwm_model.detector.compact.boxes import as_maps, levels_of
+from gwm_model.detector.compact.boxes import NUM_MAPS, as_maps, levels_of
 from gwm_model.detector.compact.familiarity import judged_within_regions
 from gwm_model.detector.compact.masks import CompactOutput
 from gwm_model.detector.compact.model import CompactDetector
@@ -115,7 +117,11 @@ class CompactPredictor(Predictor):
         return cells
 
     def _run_indices(self, images: Sequence[np.ndarray], indices: Sequence[int]) -> dict[int, CompactOutput]:
-        batch = torch.from_numpy(np.stack([images[index] for index in indices]))
+        chosen = [images[index] for index in indices]
+        # A single image may be too large to copy. Torch takes only arrays that it could write to.
+        batch = torch.from_numpy(
+            np.stack(chosen) if len(chosen) > 1 else np.require(chosen[0], requirements="CW")[None]
+        )
         outputs = (output for part in in_halves(batch, self._run_batch) for output in part)
         return dict(zip(indices, outputs, strict=True))
 
@@ -145,16 +151,15 @@ class CompactPredictor(Predictor):
     ) -> tuple[Float[Tensor, "B 9 h w"], Float[Tensor, "B E"]]:
         """Returns the maps and the embeddings of one level, on the CPU."""
         context_px = self.network.recipe.margin_px
-        strips = []
+        num_images, _, height_px, width_px = images.shape
+        shape = num_images, NUM_MAPS, math.ceil(height_px / STRIDE_PX), math.ceil(width_px / STRIDE_PX)
+        maps = torch.empty(shape, dtype=torch.float32, device="cpu")
         embeddings = []
-        for rows, kept_rows in _windows(images.shape[2], context_px):
-            strip = []
-            for columns, kept_columns in _windows(images.shape[3], context_px):
-                cells = self.cells(images[:, :, rows, columns])
-                strip.append(as_maps(cells)[:, :, kept_rows, kept_columns].cpu())
-                embeddings.append(cells.embedding)
-            strips.append(torch.cat(strip, 3))
-        return torch.cat(strips, 2).contiguous(), F.normalize(torch.stack(embeddings).mean(0)).cpu()
+        for rows, columns in product(_windows(height_px, context_px), _windows(width_px, context_px)):
+            cells = self.cells(images[:, :, rows.pixels, columns.pixels])
+            maps[:, :, rows.place, columns.place] = as_maps(cells)[:, :, rows.kept, columns.kept].cpu()
+            embeddings.append(cells.embedding)
+        return maps, F.normalize(torch.stack(embeddings).mean(0)).cpu()
 
     def _is_unfamiliar(self, embedding: Float[Tensor, " E"]) -> bool:
         scenes = self.detector.scenes
@@ -170,9 +175,23 @@ def _in_onnx_runtime(network: CompactNetwork) -> Network | None:
     return OnnxNetwork(network)
 
 
-def _windows(length_px: int, context_px: int) -> Iterator[tuple[slice, slice]]:
-    """Divides one side of an image; yields each window's pixels with their margins, and its cells without them."""
+class _Window(NamedTuple):
+    """A window along one side of an image."""
+
+    pixels: slice
+    """Its pixels, with their margins."""
+    kept: slice
+    """Those of its cells that lie between the margins."""
+    place: slice
+    """Where these cells are among those of the image."""
+
+
+def _windows(length_px: int, context_px: int) -> Iterator[_Window]:
+    """Divides one side of an image into windows."""
     for start in range(0, length_px, WINDOW_PX):
         margin_px = min(start, context_px)
-        cells = slice(margin_px // STRIDE_PX, (margin_px + WINDOW_PX) // STRIDE_PX)
-        yield slice(start - margin_px, start + WINDOW_PX + context_px), cells
+        yield _Window(
+            pixels=slice(start - margin_px, start + WINDOW_PX + context_px),
+            kept=slice(margin_px // STRIDE_PX, (margin_px + WINDOW_PX) // STRIDE_PX),
+            place=slice(start // STRIDE_PX, (start + WINDOW_PX) // STRIDE_PX),
+        )

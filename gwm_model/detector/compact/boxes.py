@@ -27,6 +27,7 @@ AVERAGED_RADIUS = 3
 AVERAGED_IOU = 0.7
 """A box that is kept is averaged with those of the cells within that radius which have this IoU with it."""
 
+NUM_MAPS = 9
 SCORE = 0
 CLASS_INDEX = 1
 DISTANCES = slice(2, 6)

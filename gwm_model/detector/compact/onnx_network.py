@@ -163,6 +163,8 @@ class OnnxNetwork:
                 options = onnxruntime.SessionOptions()
                 options.intra_op_num_threads = num_threads
                 options.log_severity_level = ERRORS_ONLY
+                # A block that is planned for each shape of input is no faster, and costs a large image another GiB.
+                options.enable_mem_pattern = False
                 # Threads that spin between images would take the cores from decoding and masks.
                 options.add_session_config_entry("session.force_spinning_stop", "1")
                 self._sessions[key] = onnxruntime.InferenceSession(
