@@ -120,7 +120,7 @@ class CompactPredictor(Predictor):
         chosen = [images[index] for index in indices]
         # A single image may be too large to copy. Torch takes only arrays that it could write to.
         batch = torch.from_numpy(
-            np.stack(chosen) if len(chosen) > 1 else np.require(chosen[0], requirements="CW")[None]
+            np.stack(chosen) if len(chosen) > 1 else np.require(chosen[0], requirements=["C", "W"])[None]
         )
         outputs = (output for part in in_halves(batch, self._run_batch) for output in part)
         return dict(zip(indices, outputs, strict=True))
