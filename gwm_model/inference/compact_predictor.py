@@ -20,7 +20,7 @@ from gwm_model.detector.compact.masks import CompactOutput
 from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.compact.network import STRIDE_PX, Cells, CompactNetwork
 from gwm_model.detector.compact.recipes import LIGHT
-from gwm_model.detector.compact.scale import MULTIPLE_PX, AreaResizer, Pyramid
+from gwm_model.detector.compact.scale import MULTIPLE_PX, AreaResizer, BilinearResizer, Pyramid
 from gwm_model.detector.interface import DetectorOutput
 from gwm_model.detector.objects import Category
 from gwm_model.images import Downscaled, InputSize, as_pixels, batches_by_key
@@ -81,7 +81,8 @@ class CompactPredictor(Predictor):
     @property
     def downscaler(self) -> Downscaler:
         """Resizes images to the network's input."""
-        return AreaResizer(self.pyramid.side_px)
+        resizer = BilinearResizer if self.network.recipe == LIGHT else AreaResizer
+        return resizer(self.pyramid.side_px)
 
     def predict(
         self,

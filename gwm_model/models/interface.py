@@ -10,7 +10,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
-from gwm_model.detector.compact.scale import Pyramid
+from gwm_model.detector.compact.scale import AreaResizer, Pyramid
+from gwm_model.stills import Downscaler
 
 if TYPE_CHECKING:  # it imports torch
     from gwm_model.inference.predictor import Predictor
@@ -32,8 +33,13 @@ class Capabilities:
     is_trainable: bool = False
     """Whether that segmenter can be trained further, and fitted to examples."""
     own_scale: Pyramid | None = None
-    """The sizes at which it sees images, if it chooses them itself. `AreaResizer` then prepares its input, and
+    """The sizes at which it sees images, if it chooses them itself. `own_resizer` then prepares its input, and
     `tiles` enlarges that input instead of cutting it."""
+    own_resizer: type[Downscaler] = AreaResizer
+    """What resizes images to the side of `own_scale`."""
+    describes_objects: bool = False
+    """Whether the appearance of its objects in a video is taken from its input, and stored with their masks. If not,
+    tracking decodes the video again."""
     exporters: Mapping[str, str] = field(default_factory=dict)
     """For each format of `gwm export` that it has, the `module:function` that returns the file of a predictor."""
 

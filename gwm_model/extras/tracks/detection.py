@@ -12,7 +12,7 @@ import cv2
 import numpy as np
 from jaxtyping import Bool, UInt8
 
-from gwm_model.extras.tracks.appearance import DESCRIPTOR_LENGTH, appearance_descriptors
+from gwm_model.detector.appearance import DESCRIPTOR_LENGTH, appearance_descriptors
 from gwm_model.extras.tracks.composites import OBJECT_PX, network_input
 from gwm_model.postprocessing.boxes import Boxes, ious, padded, size
 from gwm_model.postprocessing.components import Labels, nearest_label

@@ -6,7 +6,7 @@ video's objects move, and at least 1.
 
 import numpy as np
 
-from gwm_model.extras.tracks.appearance import DESCRIPTOR_LENGTH
+from gwm_model.detector.appearance import DESCRIPTOR_LENGTH
 from gwm_model.postprocessing.boxes import area, centre, intersections, size
 
 POSITION_NOISE = 0.25

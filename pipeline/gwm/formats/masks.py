@@ -98,6 +98,7 @@ def mask_schema(
     scores: bool = False,
     confidences: bool = False,
     classes: bool = False,
+    appearances: bool = False,
 ) -> pa.Schema:
     """Returns the Arrow schema of a Parquet file of masks, with the input's name (`source`) in its metadata."""
     fields = [
@@ -113,7 +114,9 @@ def mask_schema(
         fields.append(pa.field("object_score", pa.float64()))
     if segments:
         fields.append(pa.field("segments_rle", pa.list_(pa.binary())))
-    fields += object_schema(objects=objects, confidences=confidences, classes=classes)
+    fields += object_schema(
+        objects=objects, confidences=confidences, classes=classes, appearances=appearances
+    )
     if alpha:
         fields.append(pa.field("alpha_png", pa.binary()))
     fields.append(pa.field("error", pa.string()))
@@ -189,9 +192,9 @@ def mask_columns(prediction: "Prediction") -> dict[str, Any]:
     }
 
 
-def instance_columns(prediction: "Prediction") -> dict[str, Any]:
+def instance_columns(prediction: "Prediction", appearances: Sequence[bytes] = ()) -> dict[str, Any]:
     """Returns the object columns of an image: the instance head's objects, or else the mask's components."""
-    return ObjectList.of(prediction).columns()
+    return ObjectList.of(prediction, appearances).columns()
 
 
 def readable_mask(owner: str) -> AbstractContextManager[None]:

@@ -30,7 +30,6 @@ from gwm_model.config import (
     SegmenterConfig,
     Supervision,
 )
-from gwm_model.detector.compact.scale import AreaResizer
 from gwm_model.detector.objects import Category
 from gwm_model.images import InputSize, tile_zoom
 from gwm_model.models.interface import Capabilities
@@ -146,7 +145,7 @@ class Model:
     def downscaler(self, refine: RefineConfig, tiles: int, *, as_frames: bool = False) -> Downscaler:
         """Returns what resizes still images for this model, without loading its network."""
         if own_scale := self.capabilities.own_scale:
-            return AreaResizer(own_scale.zoomed(self.scale * tile_zoom(tiles)).side_px)
+            return self.capabilities.own_resizer(own_scale.zoomed(self.scale * tile_zoom(tiles)).side_px)
         return Downscaler.of(self.inputs, refine, tiles, as_frames=as_frames)
 
     def segmenter(self, device: str = "cpu") -> "Segmenter":

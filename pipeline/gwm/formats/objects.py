@@ -32,6 +32,7 @@ _RENAMED_BOX_COLUMN = OWN_PREFIX + _BOX_COLUMN
 _CLASS_COLUMN = "object_classes"
 _CLASS_ID_COLUMN = "object_class_ids"
 _TRACK_CLASS_COLUMN = "object_track_classes"
+_APPEARANCE_COLUMN = "object_appearances"
 
 NO_TRACK = 0
 """The ID of each object of a video frame that belongs to no track. Several objects of a frame may have it."""
@@ -46,6 +47,7 @@ OBJECT_SCHEMA = pa.schema(
         _CLASS_COLUMN: pa.list_(pa.string()),
         _CLASS_ID_COLUMN: pa.list_(pa.int32()),
         _TRACK_CLASS_COLUMN: pa.list_(pa.string()),
+        _APPEARANCE_COLUMN: pa.list_(pa.binary()),
     }
 )
 """All columns of objects. In a row, each is a list with one value for each object."""
@@ -53,7 +55,7 @@ OBJECT_COLUMNS = (ID_COLUMN, _RLE_COLUMN)
 """The columns that every output with objects has."""
 CLASS_COLUMNS = (_CLASS_COLUMN, _CLASS_ID_COLUMN, _TRACK_CLASS_COLUMN)
 """The columns that only the output of a model with classes has."""
-LATER_OBJECT_COLUMNS = (_CONFIDENCE_COLUMN, _BOX_COLUMN, *CLASS_COLUMNS)
+LATER_OBJECT_COLUMNS = (_CONFIDENCE_COLUMN, _BOX_COLUMN, *CLASS_COLUMNS, _APPEARANCE_COLUMN)
 """The columns that an output with objects may lack. A user's column may then have such a name."""
 
 
@@ -74,6 +76,8 @@ class ObjectRecord(NamedTuple):
     """Its class as this image shows it, if the model tells classes apart."""
     track_class: str | None = None
     """The name of the class that its track has in most frames; None without a track or without classes."""
+    appearance: bytes | None = None
+    """The descriptor of its colours, by which it is tracked; only in videos, and if the model `describes_objects`."""
 
     @property
     def box(self) -> Box:
@@ -105,7 +109,7 @@ class ObjectList:
         return len(self.records)
 
     @staticmethod
-    def of(prediction: "Prediction") -> "ObjectList":
+    def of(prediction: "Prediction", appearances: Sequence[bytes] = ()) -> "ObjectList":
         """Encodes the instance head's objects, or else the mask's components, and numbers them from 1."""
         height_px, width_px = prediction.mask.shape
         size_px = height_px, width_px
@@ -120,6 +124,7 @@ class ObjectList:
                 confidence=instance.confidence if has_confidences else None,
                 id=number,
                 category=instance.category,
+                appearance=appearances[number - 1] if appearances else None,
             )
             for number, (instance, rle) in enumerate(zip(instances, rles, strict=True), 1)
         ]
@@ -152,6 +157,8 @@ class ObjectList:
             columns[_CLASS_COLUMN] = [category.name for category in categories]
             columns[_CLASS_ID_COLUMN] = [category.id for category in categories]
             columns[_TRACK_CLASS_COLUMN] = [record.track_class for record in self.records]
+        if any(record.appearance for record in self.records):
+            columns[_APPEARANCE_COLUMN] = [record.appearance for record in self.records]
         return columns
 
 
@@ -176,6 +183,8 @@ class ObjectFields:
     """The number of each object's `category`."""
     object_track_classes: list[str | None] | None = None
     """The `track_class` of each object."""
+    object_appearances: list[bytes] | None = None
+    """The `appearance` of each object."""
 
     @property
     def size_px(self) -> tuple[int, int]:
@@ -214,7 +223,10 @@ class ObjectFields:
         confidences = self.object_confidences if self.object_confidences and has_confidences else missing
         categories = [*map(Category, self.object_class_ids or (), self.object_classes or ())] or missing
         track_classes = self.object_track_classes or missing
-        values = zip(self.objects_rle, boxes, confidences, ids, categories, track_classes, strict=True)
+        appearances = self.object_appearances or missing
+        values = zip(
+            self.objects_rle, boxes, confidences, ids, categories, track_classes, appearances, strict=True
+        )
         records = [
             ObjectRecord(
                 rle=rle,
@@ -224,8 +236,9 @@ class ObjectFields:
                 id=object_id,
                 category=category,
                 track_class=track_class,
+                appearance=appearance,
             )
-            for rle, box, confidence, object_id, category, track_class in values
+            for rle, box, confidence, object_id, category, track_class, appearance in values
         ]
         return ObjectList(records, has_confidences, has_classes)
 
@@ -249,13 +262,17 @@ def stored_box(box: Box) -> list[int] | None:
     return box.as_inclusive() if any(box) else None
 
 
-def object_schema(*, objects: bool, confidences: bool, classes: bool = False) -> list[pa.Field]:
+def object_schema(
+    *, objects: bool, confidences: bool, classes: bool = False, appearances: bool = False
+) -> list[pa.Field]:
     """Returns the fields of objects in a new mask table. `with_box_column` adds the boxes later."""
     names = [*OBJECT_COLUMNS] if objects else []
     if confidences:
         names.append(_CONFIDENCE_COLUMN)
     if classes:
         names += CLASS_COLUMNS
+    if appearances:
+        names.append(_APPEARANCE_COLUMN)
     return [OBJECT_SCHEMA.field(name) for name in names]
 
 
@@ -293,10 +310,17 @@ def columns_in(table: pa.Table) -> list[str]:
     present = table.schema.names
     names = [name for name in columns_to_read(None) if name in present]
     names += [name for name in CLASS_COLUMNS if name in present and pa.types.is_list(table[name].type)]
+    names += _appearance_columns(table)
     for name in (_RENAMED_BOX_COLUMN, _BOX_COLUMN):
         if name in present and table[name].type == OBJECT_SCHEMA.field(_BOX_COLUMN).type:
             return [*names, name]
     return names
+
+
+def _appearance_columns(table: pa.Table) -> list[str]:
+    """Returns the name of the column of appearances, unless a shard lacks it or has a user's column of that name."""
+    field = OBJECT_SCHEMA.field(_APPEARANCE_COLUMN)
+    return [field.name] if field.name in table.schema.names and table[field.name].type == field.type else []
 
 
 def with_box_column(table: pa.Table, rows: Iterable[ObjectFields], output: Dataset) -> pa.Table:
@@ -317,7 +341,7 @@ def with_objects(table: pa.Table, objects: Sequence[ObjectList | None], output: 
     """Replaces the objects in each row of a shard's table; None is for a row without a mask."""
     rows = [{} if found is None else found.columns() for found in objects]
     has_confidences = any(found is not None and found.has_confidences for found in objects)
-    for column in columns_to_read(output):
+    for column in [*columns_to_read(output), *_appearance_columns(table)]:
         if column != _CONFIDENCE_COLUMN or has_confidences:
             table = _with_values(table, column, [row.get(field_name(column)) for row in rows])
     return table

@@ -14,7 +14,7 @@ from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.resources import torch_device
 from gwm.formats.masks import encode_mask, frame_path, instance_columns, mask_columns
-from gwm.formats.model import open_predictor, read_cached_logits
+from gwm.formats.model import Model, open_predictor, read_cached_logits
 from gwm.formats.objects import without_ids
 from gwm.io import storage
 from gwm.masks.chunks import (
@@ -33,6 +33,7 @@ from gwm.media.images import Mask
 from gwm.media.pictures import encode_png
 from gwm.roi import RegionsOfInterest
 from gwm_model.cores import on_all_cores
+from gwm_model.detector.appearance import appearances_of
 from gwm_model.detector.interface import DetectorOutput, ModelOutput, NoObjects
 from gwm_model.detector.objects import MAX_OBJECTS
 from gwm_model.images import Downscaled, Image, as_pixels, resize_map
@@ -79,6 +80,9 @@ class ModelNetwork:
     ) -> None:
         self._config, self._notes, self._roi = job.config, notes, RegionsOfInterest.of(job.output)
         self._predictor = replace(predictor_of(job, device, num_threads), progress=self._count)
+        self._describes_objects = (
+            job.config.write_objects and cast("Model", job.model).capabilities.describes_objects
+        )
         self._num_images = self._num_passes = self._num_tiles = 0
         self._decided: tuple[tuple[str, int], dict[int, VideoDecision]] = ("", 0), {}
         """Caches the foreground decision of each shot in the latest video window, for the window's other chunks."""
@@ -90,16 +94,16 @@ class ModelNetwork:
         self._num_images, self._num_passes = len(loaded.errors), 0
         self._num_tiles = self._predictor.tiles**2 - 1 if chunk.as_stills else 0
         regions = as_regions(self._predict(chunk, loaded), with_masks=config.write_segments)
-        pictures = loaded.pictures if self._needs_pictures(loaded, regions) else []
+        pictures = loaded.pictures if self._needs_pictures(chunk, loaded, regions) else []
         kept = LoadedImages(
             sizes_px=loaded.sizes_px, errors=loaded.errors, pictures=pictures, for_alpha=loaded.for_alpha
         )
         return PredictedChunk(chunk, kept, regions)
 
-    def _needs_pictures(self, loaded: LoadedImages, regions: Regions) -> bool:
+    def _needs_pictures(self, chunk: Chunk, loaded: LoadedImages, regions: Regions) -> bool:
         """Returns whether postprocessing will read the downscaled images."""
         if regions.detections:
-            return False
+            return chunk.is_video and self._describes_objects
         return (
             not regions.is_refined
             or self._config.write_segments
@@ -203,6 +207,7 @@ def postprocess_chunk(
         config,
         watched,
         with_objects=config.write_objects and chunk.as_stills,
+        with_appearances=bool(detections and loaded.pictures),  # a detector keeps them for nothing else
         for_alpha=loaded.for_alpha,
     )
     if chunk.is_video:  # it is tracked once all its masks exist
@@ -232,6 +237,7 @@ def object_masks(
     watched: Sequence[Mask | None] = (),
     *,
     with_objects: bool = False,
+    with_appearances: bool = False,
     for_alpha: Sequence[Image] = (),
 ) -> Iterator[dict[str, Any]]:
     """Postprocesses the neural network's outputs on all cores; yields each image's mask as Parquet column values.
@@ -252,7 +258,14 @@ def object_masks(
             within=watched[index] if watched else None,
             min_confidence=config.min_confidence,
         )
-        columns = mask_columns(prediction) | (instance_columns(prediction) if with_objects else {})
+        columns = mask_columns(prediction)
+        if with_appearances:
+            instances = prediction.instances_or_components
+            columns |= instance_columns(
+                prediction, appearances_of(instances, as_pixels(images[index]), sizes_px[index])
+            )
+        elif with_objects:
+            columns |= instance_columns(prediction)
         image = for_alpha[index] if for_alpha else image
         if config.write_alpha and image is not None:
             small = resize_map(prediction.probability, image.shape[:2]) > 0.5

@@ -41,6 +41,9 @@ class WriteMaskShard(LastStage[MaskedChunk]):
             "objects": config.write_objects,
             "confidences": config.write_objects and self._model is not None and self._model.finds_instances,
             "classes": bool(self.output.record.classes),
+            "appearances": config.write_objects
+            and self._model is not None
+            and self._model.capabilities.describes_objects,
             "alpha": config.write_alpha,
             "scores": self.output.record.settings.writes_object_scores,
         }

@@ -17,8 +17,8 @@ from gwm.extras.render.mask_runs import sample_pixels
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import mask_rows
 from gwm.formats.objects import NO_TRACK, ObjectList, ObjectRecord, with_objects
+from gwm_model.detector.appearance import appearance_descriptors
 from gwm_model.detector.objects import Box
-from gwm_model.extras.tracks.appearance import appearance_descriptors
 from gwm_model.extras.tracks.detection import DETECTION
 from gwm_model.extras.tracks.window import LinkSettings
 
@@ -53,20 +53,33 @@ def as_detections(
     """Describes each object of a frame as a DETECTION for linking. `pixels` may be smaller than its `size_px`."""
     height_px, width_px = size_px
     x, y, owners, areas = sample_pixels([record.rle for record in objects], *size_px, APPEARANCE_PIXELS)
-    boxes = np.array([record.box for record in objects])
-    margins_px = np.c_[boxes[:, :2], (width_px, height_px) - boxes[:, 2:]]
-
     rows = y * pixels.shape[0] // height_px
     columns = x * pixels.shape[1] // width_px
     colours = pixels.reshape(-1, pixels.shape[2]).take(rows * pixels.shape[1] + columns, 0)
+    boxes = np.array([record.box for record in objects])
+    return _detections(objects, boxes, areas, appearance_descriptors(colours, y, owners, boxes))
 
+
+def described_detections(objects: Sequence[ObjectRecord]) -> np.ndarray:
+    """Does what `as_detections` does for the objects of a frame that have their `appearance` already."""
+    appearances = np.frombuffer(b"".join(record.appearance or b"" for record in objects), np.uint8)
+    boxes = np.array([record.box for record in objects])
+    areas = np.array([record.area_px for record in objects])
+    return _detections(objects, boxes, areas, appearances.reshape(len(objects), -1))
+
+
+def _detections(
+    objects: Sequence[ObjectRecord], boxes: np.ndarray, areas: np.ndarray, appearances: np.ndarray
+) -> np.ndarray:
+    height_px, width_px = objects[0].size_px
+    margins_px = np.hstack([boxes[:, :2], (width_px, height_px) - boxes[:, 2:]])
     detections = np.zeros(len(objects), DETECTION)
     detections["box"] = boxes
     detections["area"] = areas
     detections["component"] = range(len(objects))  # no two count as touching
     detections["score"] = [record.confidence for record in objects]
     detections["at_border"] = margins_px.min(1) <= 1
-    detections["appearance"] = appearance_descriptors(colours, y, owners, boxes)
+    detections["appearance"] = appearances
     return detections
 
 

@@ -31,6 +31,7 @@ from gwm.extras.recordings.tracks.files import (
 from gwm.extras.recordings.tracks.head_objects import (
     TrackClasses,
     as_detections,
+    described_detections,
     head_objects,
     with_track_ids,
 )
@@ -231,12 +232,18 @@ class DetectObjects(_TrackingStage[ConsecutiveShards]):
         return self._divide_masks(unit)
 
     def _describe_head_objects(self, unit: ConsecutiveShards) -> Iterator[TrackingUpdate]:
-        """Makes detections of the instance head's objects, for which it needs the frames' colours."""
+        """Makes detections of the instance head's objects. It decodes the frames unless their appearance is stored."""
         for entry, frames, url in unit.shards:
             rows = self._rows_with_masks(entry)
             objects = head_objects(self._output.read_shard(entry.unit))
             by_frame = dict.fromkeys(objects, NO_DETECTIONS)
-            positions = [position for position, row in enumerate(rows) if objects[row["frame_index"]]]
+            positions = []
+            for position, row in enumerate(rows):
+                records = objects[row["frame_index"]]
+                if any(record.appearance is None for record in records):
+                    positions.append(position)
+                elif records:
+                    by_frame[row["frame_index"]] = FrameDetections(described_detections(records), rles=[])
             if positions:
                 images = frames.pick(positions).stream(downscaled_size(*_frame_size(rows[0])), self._limits)
                 for position, pixels in zip(positions, images, strict=True):

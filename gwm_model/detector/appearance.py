@@ -1,8 +1,13 @@
 """The appearance descriptor by which detections are compared: colour histograms of horizontal bands of an object."""
 
+import math
+from collections.abc import Sequence
+
 import numpy as np
 from jaxtyping import Float, Int, UInt8
 
+from gwm_model.detector.objects import Instance
+from gwm_model.images import Image
 from gwm_model.postprocessing.boxes import Boxes
 
 NUM_BANDS = 3
@@ -14,6 +19,8 @@ NUM_BINS = 12
 DESCRIPTOR_LENGTH = NUM_BANDS * NUM_CHANNELS * NUM_BINS
 ROOTS = np.sqrt(np.arange(256) / 255)
 """The square root of each 8-bit value, from 0 to 1."""
+SAMPLED_PIXELS = 192
+"""`appearances_of` takes the colours of at most this many pixels of an object."""
 
 
 def appearance_descriptors(
@@ -54,3 +61,27 @@ def appearance_descriptors(
     histograms = np.hstack(by_channel).reshape(-1, NUM_BINS)
     normalised = histograms / (histograms.sum(1, keepdims=True) + 1)
     return np.asarray(255 * np.sqrt(normalised)).reshape(len(boxes), -1)
+
+
+def appearances_of(instances: Sequence[Instance], pixels: Image, size_px: tuple[int, int]) -> list[bytes]:
+    """Returns the descriptor of each object of an image, in a byte for each value. `pixels` may be resized."""
+    if not instances:
+        return []
+    samples = []
+    for instance in instances:
+        (places,) = instance.mask.ravel().nonzero()
+        samples.append(places[:: math.ceil(len(places) / SAMPLED_PIXELS)])
+    counts = [*map(len, samples)]
+    lefts, tops, widths = np.repeat(
+        [(each.left, each.top, each.mask.shape[1]) for each in instances], counts, 0
+    ).T
+    rows, columns = np.divmod(np.concatenate(samples), widths)
+    y = tops + rows
+    x = lefts + columns
+    height_px, width_px, _ = pixels.shape
+    colours = pixels.reshape(-1, 3).take(
+        y * height_px // size_px[0] * width_px + x * width_px // size_px[1], 0
+    )
+    owners = np.arange(len(instances)).repeat(counts)
+    descriptors = appearance_descriptors(colours, y, owners, np.array([each.box for each in instances]))
+    return [descriptor.tobytes() for descriptor in descriptors.astype(np.uint8)]
