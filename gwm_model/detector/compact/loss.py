@@ -11,6 +11,7 @@ from torch.nn import functional as F
 
 from gwm_model.detector.compact.network import STRIDE_PX, Cells
 from gwm_model.detector.compact.recipes import RESNET, Recipe
+from gwm_model.detector.compact.workers import num_workers, sum_over_workers
 from gwm_model.detector.labels.image import UNKNOWN_CLASS, LabelledImage
 from gwm_model.detector.loss import enclosed_area, intersection_and_union
 from gwm_model.images import resize_map
@@ -126,11 +127,16 @@ def _generalised_iou(some: Float[Tensor, "B P 4"], others: Float[Tensor, "B P 4"
     return intersection / union + union / enclosed_area(torch.maximum(some, others)) - 1
 
 
+def _divisor(weights: Tensor, least: float = MIN_CELLS) -> Tensor:
+    """Returns a worker's share of the weights' sum over the whole batch, which counts for at least `least`."""
+    return sum_over_workers(weights.sum()).clamp(min=least) / num_workers()
+
+
 def losses(cells: Cells, batch: Batch) -> dict[str, Tensor]:
     """Returns each term of the loss, and their weighted sum as `loss`."""
     giou = _generalised_iou(cells.distances.flatten(2).mT, batch.distances)
     is_near = batch.box_weights > 0
-    box_weights = batch.box_weights / batch.box_weights.sum().clamp(min=MIN_CELLS**0.5)
+    box_weights = batch.box_weights / _divisor(batch.box_weights, MIN_CELLS**0.5)
 
     # The quality focal loss (Li et al., 2020).
     score_logits = cells.score_logits.flatten(1)
@@ -151,9 +157,9 @@ def losses(cells: Cells, batch: Batch) -> dict[str, Tensor]:
     offset_errors = (cells.offsets.flatten(2).mT - batch.offsets).abs().sum(2) * batch.offset_weights
     terms = {
         "box_loss": ((1 - giou) * box_weights).sum(),
-        "score_loss": focal.sum() / (is_near * batch.score_weights).sum().clamp(min=MIN_CELLS),
+        "score_loss": focal.sum() / _divisor(is_near * batch.score_weights),
         "class_loss": (class_errors * box_weights).sum(),
-        "mask_loss": mask_errors / batch.mask_weights.sum().clamp(min=MIN_CELLS),
-        "offset_loss": offset_errors.sum() / batch.masks.sum().clamp(min=MIN_CELLS),
+        "mask_loss": mask_errors / _divisor(batch.mask_weights),
+        "offset_loss": offset_errors.sum() / _divisor(batch.masks),
     }
     return {"loss": torch.stack([LOSS_WEIGHTS[name] * term for name, term in terms.items()]).sum(), **terms}

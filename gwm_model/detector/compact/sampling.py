@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
+from numpy.random import Generator
 
 from gwm_model.detector.compact.augmentation import (
     clutter,
@@ -25,6 +26,7 @@ class SamplingSettings:
 
     clutter_share: float = 0.04
     example_share: float = 0.5
+    """The share of a few examples. Many get more."""
     aimed_share: float = 0.7
     """These crops are aimed at an object, and at each class equally often. The others lie anywhere."""
     pasted_share: float = 0.3
@@ -58,7 +60,7 @@ class _WeightedNames:
         self._names = [*weights]
         self._bounds = np.cumsum([*weights.values()])
 
-    def draw(self, random: np.random.Generator) -> str:
+    def draw(self, random: Generator) -> str:
         return self._names[int(np.searchsorted(self._bounds, random.uniform(0, self._bounds[-1])))]
 
 
@@ -78,12 +80,12 @@ class CropPool:
             (class_index, _WeightedNames(weights[class_index])) for class_index in sorted(weights)
         ]
 
-    def draw(self, random: np.random.Generator, *, is_aimed: bool) -> LabelledImage:
-        """Returns a crop around an object of a random class, or one that lies anywhere."""
+    def draw(self, choosing: Generator, random: Generator, *, is_aimed: bool) -> LabelledImage:
+        """Returns a crop around an object of a random class, or one that lies anywhere. `choosing` picks its piece."""
         if not is_aimed or not self._by_class:
-            return random_crop(self._read(self._by_area.draw(random)), self._side_px, None, random)
-        class_index, names = self._by_class[random.integers(len(self._by_class))]
-        piece = self._read(names.draw(random))
+            return random_crop(self._read(self._by_area.draw(choosing)), self._side_px, None, random)
+        class_index, names = self._by_class[choosing.integers(len(self._by_class))]
+        piece = self._read(names.draw(choosing))
         targets = np.flatnonzero(piece.is_target & (piece.labelled.classes == class_index))
         return random_crop(piece, self._side_px, int(random.choice(targets)), random)
 
@@ -98,21 +100,26 @@ class CropSampler:
         read: Callable[[str], Piece],
         side_px: int,
         recipe: Recipe = RESNET,
+        example_share: float = SAMPLING.example_share,
     ) -> None:
+        self._example_share = example_share
         self._pseudo_labelled = CropPool(pseudo_labelled or examples, read, side_px)
         self._examples = CropPool(examples, read, side_px) if examples else self._pseudo_labelled
         self._side_px = side_px
         self._recipe = recipe
 
-    def crop(self, seed: Sequence[int]) -> LabelledImage:
-        """Returns the augmented crop of a seed."""
+    def crop(self, seed: Sequence[int], piece_seed: Sequence[int] | None = None) -> LabelledImage:
+        """Returns the augmented crop of a seed. Crops with the same `piece_seed` come from the same pieces."""
         random = np.random.default_rng(seed)
+        choosing = random if piece_seed is None else np.random.default_rng(piece_seed)
         if random.random() < SAMPLING.clutter_share:
             return LabelledImage.empty(clutter(self._side_px, random))
-        pool = self._examples if random.random() < SAMPLING.example_share else self._pseudo_labelled
-        crop = pool.draw(random, is_aimed=random.random() < SAMPLING.aimed_share)
+        pool = self._examples if choosing.random() < self._example_share else self._pseudo_labelled
+        crop = pool.draw(choosing, random, is_aimed=choosing.random() < SAMPLING.aimed_share)
         crop = randomly_mirrored(crop, self._recipe, random)
         if random.random() < SAMPLING.pasted_share:
-            donor = randomly_mirrored(self._examples.draw(random, is_aimed=True), self._recipe, random)
+            donor = randomly_mirrored(
+                self._examples.draw(choosing, random, is_aimed=True), self._recipe, random
+            )
             crop = pasted(crop, donor, random)
         return recoloured(crop, random)

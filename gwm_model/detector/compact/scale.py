@@ -7,6 +7,7 @@ processes that decode images.
 
 import math
 from dataclasses import dataclass, replace
+from typing import Literal
 
 import cv2
 import numpy as np
@@ -128,16 +129,20 @@ def longer_sides(boxes: Boxes) -> np.ndarray:
     return np.asarray((boxes[..., 2:] - boxes[..., :2]).max(-1))
 
 
-def choose_pyramid(boxes: Boxes, image_side_px: float, classes: np.ndarray | None = None) -> Pyramid:
+def choose_pyramid(
+    boxes: Boxes, image_side_px: float, classes: np.ndarray | None = None, weights: np.ndarray | None = None
+) -> Pyramid:
     """Chooses the pyramid for some objects.
 
     Args:
         boxes: their boxes, each divided by the square root of its image's area.
         image_side_px: that square root for a typical image.
         classes: the class of each box, if the pyramid must suit every class, however rare it is.
+        weights: how often the training aims at each box, if not equally often.
     """
-    small, median = np.quantile(size(boxes), [SCALE.small_quantile, 0.5])
-    longest = np.quantile(longer_sides(boxes), SCALE.large_quantile)
+    method: Literal["linear", "inverted_cdf"] = "linear" if weights is None else "inverted_cdf"
+    small, median = np.quantile(size(boxes), [SCALE.small_quantile, 0.5], method=method, weights=weights)
+    longest = np.quantile(longer_sides(boxes), SCALE.large_quantile, method=method, weights=weights)
     if classes is not None:
         for of_class in (boxes[classes == index] for index in np.unique(classes)):
             small = min(small, np.median(size(of_class)))

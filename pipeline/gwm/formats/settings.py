@@ -53,6 +53,12 @@ class OutputSettings:
     """Whether SAM 2 may outline the instance head's labels. If not, they are connected components."""
     calibrates_instance_head: bool = True
 
+    # Distillation
+    distills_light_network: bool = True
+    """Whether a teacher's labels train the light network, with steps that grow with the examples. If not, a ResNet."""
+    corrects_labels_by_motion: bool = True
+    """Whether what moves in the videos corrects the teacher's labels, unless there are examples."""
+
     # Masks
     allows_int8: bool = True
     """Whether `precision=auto` may choose int8."""
@@ -87,7 +93,7 @@ def keys_of_new_output(kind: Kind) -> dict[str, bool]:
     of_all = ("samples", "layouts", "recordings", *TIFF_CHECKS.values())
     of_videos = ("frames_as_shown", "times_as_shown")
     of_kind = {
-        "model": ("probe", "steps_follow_batch", "teacher"),
+        "model": ("probe", "steps_follow_batch", "teacher", "light_detector"),
         "flow": (*of_videos, "keyframes"),
         "masks": (*of_videos, "auto_int8", "keys", "times", "object_scores", "few_shapes"),
     }
@@ -117,6 +123,8 @@ def settings_of(record: Mapping[str, Any]) -> OutputSettings:
         keeps_initial_instance_head=has("teacher"),
         may_label_with_sam=has("teacher"),
         calibrates_instance_head=has("teacher"),
+        distills_light_network=has("light_detector"),
+        corrects_labels_by_motion=has("light_detector"),
         allows_int8=has_if_masks("auto_int8"),
         prepares_stills_as_frames=not has_if_masks("few_shapes"),
         writes_keys=has_if_masks("keys"),

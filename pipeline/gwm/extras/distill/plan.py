@@ -20,6 +20,7 @@ from gwm.extras.adapt.examples import SIDE_PX, BoxedExamples, read_boxed_example
 from gwm.extras.adapt.plan import inputs_of
 from gwm.formats.model import Model
 from gwm.formats.record import read_record, update_record
+from gwm.formats.settings import OutputSettings
 from gwm.formats.truth.objects import ObjectTruth, check_num_classes
 from gwm.formats.validation import FEW_OBJECTS
 from gwm.inputs.files import READ_AT_ONCE
@@ -50,6 +51,7 @@ class DistillPlan:
     labels: ExampleLabels
     options: SharedOptions
     first_inputs: Sequence[Source]
+    settings: OutputSettings
 
     @property
     def config(self) -> DistillConfig:
@@ -65,7 +67,7 @@ class DistillPlan:
     @property
     def recipe(self) -> Recipe:
         """The network that the command trains."""
-        return RESNET if self.config.use_teacher else LIGHT
+        return LIGHT if self.settings.distills_light_network or not self.config.use_teacher else RESNET
 
     @property
     def is_finished(self) -> bool:
@@ -183,10 +185,12 @@ def plan_distillation(config: DistillConfig) -> DistillPlan:
         "examples_sha256": labels.digest,
         "classes": json.dumps(labels.objects.classes if labels.objects else []),
     }
-    job = resolve("distill", config, read_record(config.output), contents, model=model, sources=first_inputs)
+    begun = read_record(config.output)
+    job = resolve("distill", config, begun, contents, model=model, sources=first_inputs)
     job.check_output()
     options = replace(SharedOptions.of(config), decode=job.config.decode)
-    return DistillPlan(job=job, labels=labels, options=options, first_inputs=first_inputs)
+    settings = begun.settings if begun else OutputSettings()
+    return DistillPlan(job=job, labels=labels, options=options, first_inputs=first_inputs, settings=settings)
 
 
 def _given_model(config: DistillConfig) -> Model | None:

@@ -38,8 +38,10 @@ from gwm_model.detector.compact.loss import Batch
 from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.compact.network import CompactNetwork
 from gwm_model.detector.compact.pieces import PIECE_PX, SPARE_RESOLUTION
-from gwm_model.detector.compact.sampling import CropSampler
+from gwm_model.detector.compact.recipes import LIGHT
+from gwm_model.detector.compact.sampling import SAMPLING, CropSampler
 from gwm_model.detector.compact.training import make_optimizer, train_step
+from gwm_model.detector.compact.workers import share_batch_norm
 from gwm_model.detector.examples import last_fold
 from gwm_model.errors import first_line
 
@@ -58,12 +60,15 @@ USUAL_STEPS = 800
 USUAL_IMAGES = 64
 STEPS_WITHOUT_TEACHER = 600
 USUAL_AREA_PX = 1_000_000
-"""Without a teacher, the steps grow once the examples have this area at the network's input."""
+"""The steps and the examples' share of the crops grow once the examples have this area at the network's input."""
 CHECKPOINT_EVERY_STEPS = 200
 BATCHES_AHEAD = 8
 """So many batches are read and augmented in threads, while the network takes its steps."""
 CACHED_PIXELS = 2**26
 """A worker keeps decoded pieces with about so many pixels, of five bytes each."""
+STEPS_PER_PIECE = 8
+"""If that is not all of them, each place of the batch keeps its piece for so many steps. Reading a piece takes ten times
+as long as cropping it."""
 
 
 class TrainingData(NamedTuple):
@@ -73,6 +78,7 @@ class TrainingData(NamedTuple):
     examples: Sequence[str]
     left_out: Sequence[str] = ()
     left_out_share: float = LEFT_OUT_STEPS_SHARE
+    example_share: float = SAMPLING.example_share
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -99,13 +105,17 @@ class DetectorRank(StepLoop):
         super().__init__(job.config, job.events, ranks)
         self._job = job
         self._network = deepcopy(job.detector.network).to(torch_device(job.config.placement.train_worker))
+        if ranks.share.world_size > 1:
+            share_batch_norm(self._network)
         self._optimizer = make_optimizer(self._network)
         self.state = self.restore(self._network, self._optimizer)
         self._module = ranks.wrap(self._network).train()
         self._interim_step = int(job.data.left_out_share * self.num_steps)
-        pieces, examples, left_out, _ = job.data
+        pieces, examples, left_out, *_ = job.data
         piece_px = min(PIECE_PX, round(SPARE_RESOLUTION * pieces.pyramid.side_px))
-        self._read = lru_cache(CACHED_PIXELS // piece_px**2)(pieces.read)
+        num_cached = CACHED_PIXELS // piece_px**2
+        self._read = lru_cache(num_cached)(pieces.read)
+        self._caches_all = len(pieces.entries_of(pieces.entries)) <= num_cached
         self._early_sampler = self._sampler({*examples} - {*left_out})
         self._late_sampler = self._sampler({*examples})
 
@@ -118,6 +128,7 @@ class DetectorRank(StepLoop):
             self._read,
             pieces.pyramid.crop_px,
             self._network.recipe,
+            self._job.data.example_share,
         )
 
     def batches(self) -> Iterator[Batch]:
@@ -127,9 +138,16 @@ class DetectorRank(StepLoop):
     def _batch(self, step: int) -> Batch:
         sampler = self._early_sampler if step < self._interim_step else self._late_sampler
         places = self.share.part(range(self.config.batch_size))
-        return Batch.of(
-            [sampler.crop((self.config.seed, step, place)) for place in places], self._network.recipe
-        )
+        crops = [
+            sampler.crop((self.config.seed, step, place), self._piece_seed(step, place)) for place in places
+        ]
+        return Batch.of(crops, self._network.recipe)
+
+    def _piece_seed(self, step: int, place: int) -> tuple[int, ...] | None:
+        """Returns a seed that stays for some steps, unless all pieces are cached. The places change theirs in turn."""
+        if self._caches_all:
+            return None
+        return self.config.seed, (step + place) // STEPS_PER_PIECE, place, STEPS_PER_PIECE
 
     def update(self, batch: Batch) -> dict[str, float]:
         """Trains on one batch; returns its metrics."""
@@ -205,14 +223,28 @@ def train_detector(
     run: Run, config: TrainConfig, detector: CompactDetector, sample: LabelledSample, teacher: Model
 ) -> TrainingState:
     """Trains a detector from its last checkpoint on, into the folder TRAINED; returns the final state."""
-    usual_steps = round(USUAL_STEPS * math.sqrt(max(1, len(sample.titles) / USUAL_IMAGES)))
+    examples_px = (
+        len(sample.examples) * detector.pyramid.side_px**2 if detector.network.recipe == LIGHT else 0
+    )
+    of_examples = _growth(examples_px / USUAL_AREA_PX)
+    usual_steps = round(USUAL_STEPS * max(of_examples, _growth(len(sample.titles) / USUAL_IMAGES)))
     config = replace(config, num_steps=config.num_steps or usual_steps)
     stage = WritePieces(sample, detector, config.output)
     if sample.examples and sample.titles:
         stage = WriteFusedPieces(sample, teacher, _co_teacher(run, config, detector, sample), config.output)
-    data = TrainingData(store_training_set(run, stage), [*sample.examples], left_out_examples(sample))
+    data = TrainingData(
+        store_training_set(run, stage),
+        [*sample.examples],
+        left_out_examples(sample),
+        example_share=1 - (1 - SAMPLING.example_share) / of_examples,
+    )
     inform(f"gwm: training the detector for {counted(config.num_steps, 'step')}.")
     return _train(run, config, detector, data, run.logger)
+
+
+def _growth(times_the_usual_data: float) -> float:
+    """Returns the factor by which more data lengthens the training."""
+    return math.sqrt(max(1, times_the_usual_data))
 
 
 def outline_examples(
@@ -226,7 +258,7 @@ def train_on_examples(
     run: Run, config: TrainConfig, detector: CompactDetector, sample: LabelledSample, pieces: TrainingSet
 ) -> TrainingState:
     """Trains a detector as `train_detector` does, but on the stored examples alone."""
-    usual_steps = round(STEPS_WITHOUT_TEACHER * math.sqrt(max(1, pieces.area_px / USUAL_AREA_PX)))
+    usual_steps = round(STEPS_WITHOUT_TEACHER * _growth(pieces.area_px / USUAL_AREA_PX))
     config = replace(config, num_steps=config.num_steps or usual_steps)
     data = TrainingData(pieces, [*sample.examples], left_out_examples(sample), LEFT_OUT_SHARE_WITHOUT_TEACHER)
     inform(f"gwm: training the detector for {counted(config.num_steps, 'step')}.")

@@ -34,7 +34,7 @@ from gwm_model.detector.compact.labels import (
 from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.compact.naming import fit_class_probe
 from gwm_model.detector.compact.pieces import Piece, pieces_of
-from gwm_model.detector.compact.recipes import Recipe
+from gwm_model.detector.compact.recipes import RESNET, Recipe
 from gwm_model.detector.compact.sampling import PieceEntry
 from gwm_model.detector.compact.scale import Pyramid, choose_pyramid
 from gwm_model.detector.examples import outliner_for
@@ -229,6 +229,8 @@ def pyramid_for(sample: LabelledSample, recipe: Recipe) -> Pyramid:
     relative_boxes = []
     sides_px = []
     class_names: list[str] = []
+    image_weights = training_weights(sample.titles)
+    box_weights: list[float] = []
     for row in sample.rows():
         if example := sample.examples.get(row.source):
             boxes = example.boxes
@@ -240,10 +242,13 @@ def pyramid_for(sample: LabelledSample, recipe: Recipe) -> Pyramid:
         if len(boxes):
             sides_px.append(np.prod(row.size_px) ** 0.5)
             relative_boxes.append(boxes / sides_px[-1])
+            # An image is aimed at by the root of its number of objects, and these share its crops.
+            box_weights += [image_weights.get(row.source, 1.0) / len(boxes) ** 0.5] * len(boxes)
     if not relative_boxes:
         raise GwmError(
             "The teacher finds no object in the sample of the inputs, so there is nothing to learn: with another "
             "output, give examples= with the boxes of three images, or a larger max_frames if objects are rare."
         )
     classes = np.array(class_names) if class_names and recipe.separates_classes else None
-    return choose_pyramid(np.concatenate(relative_boxes), float(np.median(sides_px)), classes)
+    weights = None if sample.examples or recipe == RESNET else np.array(box_weights)
+    return choose_pyramid(np.concatenate(relative_boxes), float(np.median(sides_px)), classes, weights)
