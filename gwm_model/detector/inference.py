@@ -25,9 +25,11 @@ def whole_views(segmenter: Segmenter, features: list[Tensor], windows: Sequence[
     ]
 
 
-def detect_in_frame(extractor: FeatureExtractor, frame: LabelledImage) -> list[Instance]:
-    """Returns the objects of all confidences in a training frame or a crop of one, at the model's default scale."""
-    features = extractor.of_frame(frame, extractor.segmenter.default_tiles)
+def detect_in_frame(
+    extractor: FeatureExtractor, frame: LabelledImage, tiles: int | None = None
+) -> list[Instance]:
+    """Returns the objects of all confidences in a training frame or a crop of one, by default at the model's scale."""
+    features = extractor.of_frame(frame, tiles or extractor.segmenter.default_tiles)
     (views,) = whole_views(extractor.segmenter, [features[None]], [WHOLE_IMAGE])
     height, width = frame.objects.shape
     return views.decode(DecodingRequest(size_px=(height, width), image=frame.image, min_confidence=0))

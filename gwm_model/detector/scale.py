@@ -1,7 +1,7 @@
 """Chooses the number of tiles: the one at which a head is trained, and the one that `tiles=auto` takes for inputs."""
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -26,6 +26,8 @@ class ScaleSettings:
     """A head that has learned all sizes needs tiles by default if its typical object has a smaller share."""
     small_object_tiles: int = 2
     """The number of tiles that it then gets."""
+    min_ap50_gain: float = 0.03
+    """Held-out frames overrule the objects' size if another number of tiles scores this much higher on them."""
     max_enlargement: float = 1.7
     """More tiles gain nothing once the network sees an image's pixels enlarged by this much."""
     objects_across_composite: float = 2.2
@@ -95,9 +97,15 @@ def composite_size(
 
 
 def default_tiles_for_all_sizes(sizes: Sizes, inputs: InputSize) -> int:
-    """Returns the default tiles of a head that was trained at all sizes, on videos with objects of these sizes."""
+    """Returns the first guess for the tiles of a head that was trained at all sizes, on objects of these sizes."""
     is_small = typical_size(sizes) < SCALE.small_object_share * inputs.side_px
     return SCALE.small_object_tiles if is_small else 1
+
+
+def best_tiles(by_size: int, scores: Mapping[int, float]) -> int:
+    """Returns the tiles with the best AP50 on held-out frames, if it is clearly above that of the tiles by size."""
+    best = max(scores, key=scores.__getitem__, default=by_size)
+    return best if scores and scores[best] > scores[by_size] + SCALE.min_ap50_gain else by_size
 
 
 def choose_tiles(calibration: Calibration, shrinkage: float, trial: Callable[[int], Trial]) -> TileChoice:

@@ -39,6 +39,8 @@ class InstanceRecord:
     """The head's box AP50 against the labels of held-out frames."""
     frames: Sequence[tuple[str, int]] = ()
     """The video and the frame index of each held-out frame that has pictures."""
+    tile_scores: Sequence[tuple[int, float]] = ()
+    """The numbers of tiles that were tried on held-out frames, each with its AP50 there."""
 
     @staticmethod
     def of_comparison(matching: float, differing: float, too_small: float) -> "InstanceRecord":

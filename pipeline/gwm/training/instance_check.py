@@ -16,11 +16,13 @@ from gwm_model.detector.labels.image import IGNORED, LabelledImage, sizes_of
 from gwm_model.detector.metrics import ImageComparison, ap50
 from gwm_model.detector.network import InstanceHead
 from gwm_model.detector.objects import Instance
-from gwm_model.detector.scale import default_tiles_for_all_sizes
+from gwm_model.detector.scale import SCALE, best_tiles, default_tiles_for_all_sizes
 from gwm_model.detector.tiles import FeatureExtractor
 from gwm_model.images import Image, anchor_positions
 
 NUM_COLOURS = 255
+TILE_FRAMES = 12
+"""The numbers of tiles are compared on so many frames."""
 
 
 def calibrate_head(
@@ -30,13 +32,15 @@ def calibrate_head(
     loader: BatchLoader,
     record: InstanceRecord,
 ) -> InstanceRecord:
-    """Gives the extractor's head its threshold, writes pictures of some frames, and returns the record with its score.
+    """Gives the extractor's head its tiles and threshold, pictures some frames, and returns the record with its scores.
 
     At least one of the `held_out` frames, which are those of `loader`, must show an object.
     """
     if head.settings.labels == "components":
         tiles = default_tiles_for_all_sizes(sizes_of(held_out.frames), extractor.segmenter.inputs())
         head.settings = head.settings.calibrated(tiles=tiles)
+    tile_scores = _tile_scores(head, extractor, held_out.frames)
+    head.settings = head.settings.calibrated(tiles=best_tiles(head.settings.calibration.tiles, tile_scores))
     detections = [detect_in_frame(extractor, frame) for frame in held_out.frames]
     comparisons = [*map(compare_with_frame, detections, held_out.frames)]
     score = ap50(comparisons)
@@ -57,7 +61,24 @@ def calibrate_head(
         (video,) = loader.flow.sources([frame_id])
         _, frame_index, *_ = loader.reader.read_image(frame_id)
         shown_frames.append((video, frame_index))
-    return replace(record, ap50=round(score, 4), frames=shown_frames)
+    return replace(record, ap50=round(score, 4), frames=shown_frames, tile_scores=[*tile_scores.items()])
+
+
+def _tile_scores(
+    head: InstanceHead, extractor: FeatureExtractor, frames: Sequence[LabelledImage]
+) -> dict[int, float]:
+    """Returns the AP50 of one, two and the head's own tiles on some frames; nothing if these have too few objects."""
+    with_objects = [frame for frame in frames if len(frame.used_boxes())]
+    scored = [with_objects[position] for position in anchor_positions(len(with_objects), TILE_FRAMES)]
+    if len(sizes_of(scored)) < SCALE.min_objects:
+        return {}
+    scores = {}
+    for tiles in sorted({1, SCALE.small_object_tiles, head.settings.calibration.tiles}):
+        comparisons = [
+            compare_with_frame(detect_in_frame(extractor, frame, tiles), frame) for frame in scored
+        ]
+        scores[tiles] = round(ap50(comparisons), 4)
+    return scores
 
 
 def _from_worst_to_best(comparisons: Sequence[ImageComparison], count: int) -> list[int]:

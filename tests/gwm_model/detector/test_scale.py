@@ -5,7 +5,13 @@ from collections.abc import Mapping
 import numpy as np
 import pytest
 
-from gwm_model.detector.scale import Trial, choose_tiles, default_tiles_for_all_sizes, training_scale
+from gwm_model.detector.scale import (
+    Trial,
+    best_tiles,
+    choose_tiles,
+    default_tiles_for_all_sizes,
+    training_scale,
+)
 from gwm_model.detector.settings import Calibration
 from gwm_model.images import InputSize
 
@@ -70,3 +76,12 @@ def test_auto_for_a_head_of_all_sizes(counts: Mapping[int, int], shrinkage: floa
     assert (
         chosen(Calibration(), {number: (count, 10) for number, count in counts.items()}, shrinkage) == tiles
     )
+
+
+@pytest.mark.parametrize(
+    ("scores", "wanted"), [({1: 0.93, 2: 0.77}, 1), ({1: 0.5, 2: 0.8}, 2), ({1: 0.81, 2: 0.8}, 2), ({}, 2)]
+)
+def test_held_out_frames_overrule_the_size_of_the_objects_if_they_are_clear(
+    scores: dict[int, float], wanted: int
+) -> None:
+    assert best_tiles(2, scores) == wanted

@@ -63,3 +63,17 @@ def test_false_objects_in_an_empty_crop_raise_the_threshold(monkeypatch: pytest.
     full = scored_frame(squares(MOVING)), {MOVING: 0.7}
     empty = scored_frame(IGNORED * squares(MOVING)), {MOVING: 0.5}
     assert checked(monkeypatch, full)[1] < 0.5 < checked(monkeypatch, full, empty)[1]
+
+
+def test_a_head_takes_the_tiles_whose_boxes_fit_the_motion(monkeypatch: pytest.MonkeyPatch) -> None:
+    def detect(_extractor: None, _frame: LabelledImage, tiles: int | None = None) -> list[Instance]:
+        left, top, side = MOVING
+        too_small = (tiles or head.settings.calibration.tiles) == 2
+        return [Instance.of(squares((left, top, side // 2) if too_small else MOVING) > 0, 0.8)]
+
+    monkeypatch.setattr(instance_check, "detect_in_frame", detect)
+    head = SimpleNamespace(settings=HeadSettings.for_labels("sam2", Calibration(tiles=2)))
+    loader = SimpleNamespace(config=TrainConfig(flow="", output="", report=ReportConfig(num_samples=0)))
+    labels = Labels([*range(8)], [scored_frame(squares(MOVING))] * 8, [])
+    record = instance_check.calibrate_head(head, None, labels, loader, InstanceRecord(labels="sam2"))
+    assert (head.settings.calibration.tiles, record.ap50, record.tile_scores) == (1, 1, [(1, 1), (2, 0)])
