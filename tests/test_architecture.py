@@ -31,6 +31,7 @@ MAX_MODULE_LINES, MAX_MODULES_OF_A_FOLDER = 500, 12
 REVIEWED = {
     GWM / "config.py": "all options, and nothing else",
     GWM / "engine": "a job at work, from its stages to its devices",
+    GWM / "extras/distill": "one module for each step from videos or examples to a checked detector",
     GWM / "extras/evaluate": "the steps of scoring masks and tracks; objects have a folder of their own",
     GWM / "extras/export": "one module for each family of formats",
     GWM / "formats": "one module for each thing that an output holds",

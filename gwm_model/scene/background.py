@@ -49,6 +49,14 @@ class NumberedFrame(NamedTuple):
     time: float
 
 
+class AlignedFrames(NamedTuple):
+    """Frames that are warped onto the first one."""
+
+    frames: UInt8[np.ndarray, "N h w 3"]
+    is_seen: Bool[np.ndarray, "N h w"]
+    times: Float[np.ndarray, " N"]
+
+
 @dataclass(frozen=True, slots=True)
 class Background:
     """A camera view's background model: each pixel's median colour, its spread, and whether it is known."""
@@ -99,22 +107,9 @@ class Background:
 
     @classmethod
     def of_static_camera(cls, view: NumberedFrame, others: Sequence[NumberedFrame]) -> Self | None:
-        """Estimates the background for all frames that keep this view; None if too many `others` do not keep it.
-
-        A single frame is no evidence: where `alignment` finds no camera motion, it may only have failed to.
-        """
-        if 1 + len(others) < FEWEST_SHARED:
-            return None
-        size, num_moved = view.picture.shape[:2], 0
-        aligned = [(view.picture, np.ones(size, np.bool_), view.time)]
-        for frame, time in others:
-            homography = alignment(frame, view.picture)
-            num_moved += not keeps_view(homography, size)
-            if num_moved > MOST_MOVED * len(others):
-                return None
-            if homography is not None:
-                aligned.append((warped(frame, homography), _covered(size, homography), time))
-        return cls.of(*map(np.stack, zip(*aligned, strict=True)))
+        """Estimates the background for all frames that keep this view; None if too many `others` do not keep it."""
+        aligned = aligned_to_static_view(view, others)
+        return cls.of(*aligned) if aligned else None
 
     def renewing(self, earlier: Picture) -> Picture:
         """Updates an earlier background of this view with static changes, such as a chair that was moved.
@@ -136,6 +131,25 @@ class Background:
             self.is_known.shape, homography
         )
         return Background(warped(self.median, homography), warped(self.spread, homography), is_known)
+
+
+def aligned_to_static_view(view: NumberedFrame, others: Sequence[NumberedFrame]) -> AlignedFrames | None:
+    """Returns a frame and those others that show its scenery; None if the camera does not keep its view.
+
+    A single frame is no evidence: where `alignment` finds no camera motion, it may only have failed to.
+    """
+    if 1 + len(others) < FEWEST_SHARED:
+        return None
+    size, num_moved = view.picture.shape[:2], 0
+    aligned = [(view.picture, np.ones(size, np.bool_), view.time)]
+    for frame, time in others:
+        homography = alignment(frame, view.picture)
+        num_moved += not keeps_view(homography, size)
+        if num_moved > MOST_MOVED * len(others):
+            return None
+        if homography is not None:
+            aligned.append((warped(frame, homography), _covered(size, homography), time))
+    return AlignedFrames(*map(np.stack, zip(*aligned, strict=True)))
 
 
 def largest(channels: np.ndarray) -> np.ndarray:

@@ -41,6 +41,8 @@ FIELDS = {
     name: Pair(videos_in(DATA / "fields" / name / "videos"), 96, name)
     for name in ("pigs", "motorway", "sperm", "thermal", "cattle", "droplets")
 }
+VIDEOS = PAIRS | FIELDS | {"freeway": Pair(videos_in(DATA / "fields/freeway/videos"), 96, "freeway")}
+"""All sets of training videos. The freeway has no examples."""
 WITHOUT_VIDEOS = ("cells", "blood", "chess")
 """Further sets in the folder of the fields, which only examples can teach."""
 TRAINED_ON = {"highways": "traffic", "coco-people": "people", "reef": "fish", "football": "people"}
@@ -74,7 +76,7 @@ class Runs:
 
     def model(self, videos: str) -> Path:
         """Trains the model of these videos, unless it is there."""
-        flow, model, pair = self.work / "flow" / videos, self.folder / videos, (PAIRS | FIELDS)[videos]
+        flow, model, pair = self.work / "flow" / videos, self.folder / videos, VIDEOS[videos]
         if not (model / "segmenter.json").exists():
             options = "estimate_flow.estimator=raft_small"
             if not (flow / "summary.json").exists():

@@ -476,18 +476,19 @@ class AdaptConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DistillConfig:
-    """gwm distill: images or videos, and a teacher or example boxes -> a compact detector."""
+    """gwm distill: videos, or images with a teacher or example boxes -> a compact detector."""
 
     images: str
     """Images and videos, without labels: a file, a folder, a glob or a prefix, also of archives or lists."""
     output: str
     model: str | None = None
-    """The teacher: a model with an instance head, named as in gwm segment. With `examples`, the default is builtin."""
+    """The teacher: a model with an instance head, named as in gwm segment. By default, one is trained on the
+    videos, or with `examples`, builtin is fitted to them."""
     examples: str | None = None
     """Boxes or instance masks of a few images, in COCO, YOLO, Pascal VOC or LabelMe files. The teacher is first fitted
     to them, and the detector learns their classes."""
     use_teacher: bool = True
-    """With false, a light network learns from `examples` alone. It trains and runs several times as fast."""
+    """With false, the detector learns from `examples` alone, which is several times as fast."""
     keep_empty: bool = False
     """Train on the examples without any box as background, also if they are the majority. By default, so many count as
     not labelled, because labelling tools export all images of a task."""
@@ -506,8 +507,8 @@ class DistillConfig:
     tiles: int | None = None
     """The teacher looks at N x N tiles of each image, as in gwm segment; by default as many as it was trained with."""
     num_steps: int = 0
-    """0 takes 800 steps for up to 64 labelled images, and grows with the square root of their number. Without a
-    teacher, it takes at least 600, and grows with the square root of the examples' area."""
+    """0 takes 800 steps for up to 64 labelled images, and grows with the square root of their number, or of the
+    examples' area. Without a teacher, it starts at 600."""
     batch_size: int = 8
     """The crops of one step: divided over the workers."""
     num_workers: int = 1

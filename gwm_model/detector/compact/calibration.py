@@ -10,9 +10,13 @@ import torch
 
 from gwm_model.config import MIN_CONFIDENCE
 from gwm_model.detector.calibration import calibrated_threshold
+from gwm_model.detector.compact.labels import IGNORED_CONFIDENCE, LabelRule, boxes_of, split_at
 from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.metrics import ImageComparison, match_boxes
+from gwm_model.detector.objects import Instance
 
+SURE_CERTAINTY = 0.75
+"""Without examples, a pseudo-label counts if it teaches at least this share of the full score."""
 MAX_WITHOUT_TEACHER = 0.85
 """The highest threshold without a teacher. No doubtful label then lowers the scores of look-alikes."""
 FAMILIAR_DISTANCE = 0.05
@@ -33,6 +37,52 @@ def choose_threshold(
         images for images in (pseudo_labelled, examples) if any(image.num_true for image in images)
     ]
     return round(mean(map(calibrated_threshold, with_objects)), 4) if with_objects else MIN_CONFIDENCE
+
+
+def threshold_without_examples(
+    images: Sequence[tuple[ImageComparison, Sequence[Instance]]], rule: LabelRule
+) -> float:
+    """Returns the threshold that gives the count of the sure pseudo-labels. Objects on doubtful ones do not count.
+
+    What motion has seen at rest may be an object or scenery, so the count gives a range. Within it, the best F1
+    decides. That cuts such things off only if they score lower than the labels.
+
+    Args:
+        images: the detector's objects in each image, and its pseudo-labels of all confidences.
+        rule: how these have been taught.
+    """
+    min_confidence = SURE_CERTAINTY * rule.full_confidence
+    ignoring_rest = []
+    counting_rest = []
+    for image, objects in images:
+        sure, doubtful = split_at(objects, min_confidence)
+        not_at_rest = [instance for instance in doubtful if instance.confidence != IGNORED_CONFIDENCE]
+        ignoring_rest.append(_against(image, sure, doubtful))
+        counting_rest.append(_against(image, sure, not_at_rest))
+    if not any(image.num_true for image in counting_rest):
+        return MIN_CONFIDENCE
+    lowest, highest = map(calibrated_threshold, (ignoring_rest, counting_rest))
+    return round(float(np.clip(_score_with_best_f1(counting_rest), lowest, highest)), 4)
+
+
+def _against(
+    image: ImageComparison, labels: Sequence[Instance], ignored: Sequence[Instance]
+) -> ImageComparison:
+    """Compares the objects that were found in an image with other labels."""
+    return replace(
+        image, true=ImageComparison.of_boxes(image.size_px, boxes_of(labels), boxes_of(ignored), ()).true
+    )
+
+
+def _score_with_best_f1(images: Sequence[ImageComparison]) -> float:
+    matches = sorted(
+        (match for image in images for match in match_boxes(image)), key=lambda match: -match.score
+    )
+    if not matches:
+        return 0.0
+    num_right = np.cumsum([match.true_index is not None for match in matches])
+    num_found = 1 + np.arange(len(matches))
+    return matches[np.argmax(num_right / (num_found + sum(image.num_true for image in images)))].score
 
 
 def threshold_from_examples(

@@ -14,6 +14,8 @@ from gwm_model.postprocessing.boxes import Boxes, ious, pixels_of
 
 BACKGROUND_CONFIDENCE = 0.1
 """A teacher's object with a lower confidence is background."""
+IGNORED_CONFIDENCE = 0.15
+"""Without examples, an object of this confidence is always an ignored region."""
 LOWEST_LABEL_CONFIDENCE = 0.2
 """Without examples, no less confident object is a label."""
 MIN_BORROWED_IOU = 0.6
@@ -41,7 +43,7 @@ def rule_without_examples(confidences: Iterable[float]) -> LabelRule:
     too, so the rule follows the median.
     """
     eligible = [confidence for confidence in confidences if confidence >= LOWEST_LABEL_CONFIDENCE]
-    median = round(float(np.median(eligible)), 1)
+    median = round(float(np.median(eligible or [MIN_CONFIDENCE])), 1)
     min_confidence = float(np.clip(median / 2, LOWEST_LABEL_CONFIDENCE, MIN_CONFIDENCE))
     return LabelRule(min_confidence=min_confidence, full_confidence=median)
 

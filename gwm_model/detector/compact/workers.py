@@ -24,7 +24,7 @@ class _SumOverWorkers(torch.autograd.Function):
         return total
 
     @staticmethod
-    def backward(_: Any, gradient: Tensor) -> Tensor:  # type: ignore[override]
+    def backward(_: Any, gradient: Tensor) -> Tensor:
         return sum_over_workers(gradient)
 
 
@@ -32,7 +32,7 @@ def sum_over_workers(values: Tensor) -> Tensor:
     """Returns the differentiable sum of a tensor over all workers, each of which must call this."""
     if num_workers() == 1:
         return values
-    return cast("Tensor", _SumOverWorkers.apply(values))  # type: ignore[no-untyped-call]
+    return cast("Tensor", _SumOverWorkers.apply(values))
 
 
 class SharedBatchNorm(nn.BatchNorm2d):

@@ -158,9 +158,10 @@ def _adapt(config: AdaptConfig) -> dict[str, Any]:
 
 def _distill(config: DistillConfig) -> dict[str, Any]:
     from gwm.extras.adapt.plan import inputs_of  # it imports torch
-    from gwm.extras.distill.plan import checked_examples
+    from gwm.extras.distill.plan import check_can_learn, checked_examples
 
     checked_examples(config)
+    check_can_learn(config)
     return _model_plan("distill", config, inputs_of(config))
 
 

@@ -25,7 +25,7 @@ Commands:
   prepare   videos -> optical flow, to train on
   train     optical flow -> a model
   segment   images or videos -> masks
-  distill   images or videos, and a model or boxes -> a fast detector
+  distill   videos, or images with a model or boxes -> a fast detector
   adapt     images or videos -> a model for those same inputs
   review    masks -> a page on which you correct a few, as training examples
   evaluate  masks and ground truth -> scores
@@ -97,19 +97,19 @@ Common options:
 """
 
 DISTILL = f"""
-Trains a compact detector on images that you or a slower model have labelled.
+Trains a compact detector on what moves in videos, or on a few example boxes.
 
-  gwm distill videos/ detector/ model=model
+  gwm distill videos/ detector/
   gwm distill photos/ detector/ examples=boxes.json use_teacher=false
 
 {IN}
 MODEL a folder or bucket for the detector; default: IN-detector
 
-It needs model=, examples= or both. The detector knows only scenes like those
-of IN. MODEL/report.html says how good it is. Rerun to resume.
+Still images alone need model=, examples= or both. The detector knows only
+scenes like those of IN. MODEL/report.html says how good it is. Rerun to resume.
 
 Common options:
-  model=TEACHER           the output of gwm train
+  model=TEACHER           the output of gwm train; by default, one is trained
   examples=FILE           boxes of a few images (COCO, YOLO, VOC, LabelMe). It
                           learns their classes, or those in classes=[car,bus]
   use_teacher=false       learn from the examples alone, in a few minutes

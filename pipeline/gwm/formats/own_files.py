@@ -186,7 +186,7 @@ PROOFS: Mapping[str, Proof] = {
     r"typical\.json": _has_keys("images", "rows"),
     r"distillation\.json": _has_keys("teacher", "labelled_images"),
     r"quick": _begins(rb"gwm "),
-    r"pictures/(step_\d{6,}|(instance_labels|objects)_\d\d+|\d+-(teacher|detector))\.jpg": _is_jpeg,
+    r"pictures/(step_\d{6,}|(instance_labels|objects)_\d\d+|\d+-(teacher|detector|motion))\.jpg": _is_jpeg,
     r"pictures/held_out_\d\d+_(pseudo-label|built-in_mask|trained_mask)\.jpg": _is_jpeg,
     # What Ray Train writes beside the checkpoints
     r"training/\.validate_storage_marker": _begins(rb"(VALIDATE_STORAGE_MARKER)?\Z"),
@@ -195,7 +195,9 @@ PROOFS: Mapping[str, Proof] = {
     r"videos\.txt": _begins(rb"((/|\w+://)[^\n]*\n)*(/|\w+://)[^\n]*\Z|(/|\w+://).{4000}"),
     r"known\.safetensors": _is_safetensors,
     r"sample\.json": _is_sample_index,
-    rf"sample/{SAMPLED_IMAGE}": _is_jpeg,
+    rf"(sample|references)/{SAMPLED_IMAGE}": _is_jpeg,
+    r"references\.json": _has_only_keys("reference_frames"),
+    r"corrections/(input-\d{7,}|stills)\.json": _has_only_keys("corrected_images"),
     r"pieces\.json": _has_only_keys("entries", "lacks_outlines"),
     rf"pieces/{SAMPLED_IMAGE}-\d+\.safetensors": _is_safetensors,
 }
@@ -233,6 +235,7 @@ TEMPORARY: Mapping[str, tuple[str, ...]] = {
     "distill": (
         *("work/sample.json", "work/pieces.json", "work/sample/", "work/labels/", "work/pieces/"),
         *("work/training/", "work/trained/", "work/interim/", "work/co-teacher/"),
+        *("work/references.json", "work/references/", "work/corrections/", "work/flow/"),
     ),
 }
 """For each command that trains, the files and folders of its output that it needs only until the model is written."""

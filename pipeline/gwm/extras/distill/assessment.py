@@ -14,10 +14,10 @@ from gwm.config import SegmentConfig
 from gwm.engine.stage import Stage
 from gwm.extras.distill.classes import scores_by_class
 from gwm.extras.distill.differences import Difference, largest_differences
+from gwm.extras.distill.motion_check import check_by_motion
 from gwm.extras.distill.plan import DistillPlan
 from gwm.extras.distill.teacher import LabelledSample
 from gwm.extras.distill.training import INTERIM, TRAINED, left_out_examples
-from gwm.extras.distill.training_set import instances_of
 from gwm.extras.evaluate.objects.scores import ComparedImage
 from gwm.formats.label_files.labelme import IGNORE_LABEL
 from gwm.formats.masks import MaskRow
@@ -25,7 +25,12 @@ from gwm.formats.model import Model, open_predictor
 from gwm.formats.validation import read_validation
 from gwm_model.config import MIN_CONFIDENCE
 from gwm_model.detector.calibration import MIN_THRESHOLD, count_error_at
-from gwm_model.detector.compact.calibration import choose_threshold, threshold_from_examples, with_scenes
+from gwm_model.detector.compact.calibration import (
+    choose_threshold,
+    threshold_from_examples,
+    threshold_without_examples,
+    with_scenes,
+)
 from gwm_model.detector.compact.labels import WITH_EXAMPLES, boxes_of, pseudo_labelled, split_at
 from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.compact.naming import fit_class_probe
@@ -50,7 +55,8 @@ class Assessment:
 
     detector: CompactDetector
     figures: dict[str, Any]
-    """The summary's `seconds_per_image`, and `agreement`, `left_out_examples` and `training_examples` if it has any."""
+    """The summary's `seconds_per_image`, and any `agreement`, `left_out_examples`, `training_examples` and
+    `motion_check`."""
     differences: Sequence[Difference]
     """The held-out images on which the two differ most."""
 
@@ -69,6 +75,7 @@ class Assess(Stage[LabelledSample, Assessment]):
 
     def __init__(self, plan: DistillPlan, teacher: Model | None) -> None:
         self._config = plan.config
+        self._uses_motion = plan.uses_motion
         self._teacher = teacher
         self._trained_url = plan.work_url(TRAINED)
         self._interim_url = plan.work_url(INTERIM)
@@ -108,6 +115,9 @@ class Assess(Stage[LabelledSample, Assessment]):
                 }
         if left_out:
             figures["left_out_examples"] = self._left_out_scores(unit, left_out, class_names)
+        videos = unit.static_videos() or [*unit.references.values()]
+        if videos and (check := check_by_motion(CompactPredictor.of(detector, self._device), videos)):
+            figures["motion_check"] = check
         differences = [
             *islice(largest_differences(unit, compared, threshold), self._config.report.num_samples)
         ]
@@ -135,6 +145,11 @@ class Assess(Stage[LabelledSample, Assessment]):
         self, sample: LabelledSample, seen: Mapping[str, _Seen], left_out: Sequence[str]
     ) -> float:
         """Returns the detector's threshold. Without a teacher, the interim detector scores the left-out examples."""
+        if self._uses_motion:
+            names = {*_calibration_images(sample, seen)}
+            rows = (row for row in sample.rows() if row.source in names)
+            images = [(seen[row.source].comparison, sample.objects_of(row)) for row in rows]
+            return threshold_without_examples(images, sample.label_rule())
         if self._teacher:
             return _threshold(sample, seen)
         by_interim = self._see(Model.open(self._interim_url), sample, left_out) if left_out else {}
@@ -187,7 +202,7 @@ class Assess(Stage[LabelledSample, Assessment]):
         name_by_index = {UNKNOWN_CLASS: IGNORE_LABEL, **dict(enumerate(class_names))}
         classes: dict[str, Sequence[str]] = {}
         for row in (row for row in sample.rows() if row.source in names):
-            labels, _ = split_at(instances_of(row), MIN_CONFIDENCE)
+            labels, _ = split_at(sample.objects_of(row), MIN_CONFIDENCE)
             image = pseudo_labelled(sample.image(row.source), labels, WITH_EXAMPLES)
             class_indices = probe.classify(backbone, image).classes.tolist()
             by_box = dict(
@@ -228,14 +243,20 @@ def _labels(sample: LabelledSample, row: MaskRow) -> tuple[np.ndarray, np.ndarra
     """Returns an image's boxes and its ignored regions: those of the user, or else those of the teacher."""
     if example := sample.examples.get(row.source):
         return example.boxes, example.ignored
-    labels, ignored = split_at(instances_of(row), MIN_CONFIDENCE)
+    labels, ignored = split_at(sample.objects_of(row), MIN_CONFIDENCE)
     return boxes_of(labels), boxes_of(ignored)
 
 
+def _calibration_images(sample: LabelledSample, seen: Mapping[str, _Seen]) -> list[str]:
+    """Returns the held-out images, or all copies of inputs if these have too few objects."""
+    held_out = [name for name in sample.held_out if name in seen]
+    if sum(seen[name].comparison.num_true for name in held_out) >= MIN_CALIBRATION_OBJECTS:
+        return held_out
+    return [name for name in seen if name in sample.titles]
+
+
 def _threshold(sample: LabelledSample, seen: Mapping[str, _Seen]) -> float:
-    of_teacher = [seen[name].comparison for name in sample.held_out if name in seen]
-    if sum(image.num_true for image in of_teacher) < MIN_CALIBRATION_OBJECTS:
-        of_teacher = [seen[name].comparison for name in seen if name in sample.titles]
+    of_teacher = [seen[name].comparison for name in _calibration_images(sample, seen)]
     return choose_threshold(of_teacher, [seen[name].comparison for name in seen if name in sample.examples])
 
 

@@ -6,6 +6,7 @@ from typing import NamedTuple
 import numpy as np
 
 from gwm.extras.distill.teacher import LabelledSample
+from gwm.media.legend import Colour
 from gwm.media.pictures import BOX_COLOUR, draw_boxes, encode_jpeg, picture_size
 from gwm_model.detector.metrics import ImageComparison, matched_indices
 from gwm_model.detector.objects import Box
@@ -64,8 +65,13 @@ def largest_differences(
 
 
 def _drawn(image: Image, boxes: Sequence[MarkedBox]) -> bytes:
+    colours = [BOX_COLOUR if marked.is_matched else UNMATCHED_COLOUR for marked in boxes]
+    return picture_with_boxes(image, [marked.box for marked in boxes], colours)
+
+
+def picture_with_boxes(image: Image, boxes: Sequence[Box], colours: Sequence[Colour]) -> bytes:
+    """Returns a JPEG for the report."""
     height_px, width_px = image.shape[:2]
     picture = resize_image(image, *picture_size(height_px, width_px, PICTURE_SIDE_PX))
-    edges = np.array([marked.box for marked in boxes], float).reshape(-1, 4)
-    colours = [BOX_COLOUR if marked.is_matched else UNMATCHED_COLOUR for marked in boxes]
+    edges = np.array(boxes, float).reshape(-1, 4)
     return encode_jpeg(draw_boxes(picture, edges, (height_px, width_px), colours=colours))

@@ -1,9 +1,9 @@
-"""gwm distill: images or videos, and a teacher or example boxes -> a compact detector.
+"""gwm distill: videos, or images with a teacher or example boxes -> a compact detector.
 
 <output>/segmenter.json, segmenter.safetensors   the detector
 <output>/distillation.json, report.html          how good it is, beside any teacher
-<output>/teacher                                 the teacher, if it was fitted to examples
-<output>/work                                    the sample, its labels and checkpoints, until the detector is written
+<output>/teacher                                 the teacher, if it was trained on the videos or fitted to examples
+<output>/work                                    flow, the sample, labels and checkpoints, until the end
 """
 
 import time
@@ -21,6 +21,10 @@ from gwm.extras.adapt.examples import NO_OUTLINES, BoxedExamples, chosen_class_i
 from gwm.extras.adapt.plan import say_if_outdated
 from gwm.extras.distill.assessment import Assess, Assessment
 from gwm.extras.distill.classes import class_faults, class_warning
+from gwm.extras.distill.motion import correct_by_motion
+from gwm.extras.distill.motion_check import motion_warning
+from gwm.extras.distill.motion_report import motion_record
+from gwm.extras.distill.own_teacher import train_own_teacher
 from gwm.extras.distill.plan import DistillPlan, plan_distillation, read_example_images
 from gwm.extras.distill.report import (
     SCORED_ON,
@@ -31,6 +35,7 @@ from gwm.extras.distill.report import (
     write_distillation_report,
     write_pictures,
 )
+from gwm.extras.distill.stills import relabel_stills
 from gwm.extras.distill.teacher import (
     LabelledSample,
     copy_sample,
@@ -78,9 +83,13 @@ def distill(config: DistillConfig) -> dict[str, Any]:
     training = None if plan.is_finished else training_config(plan)
     if warning := plan.few_examples_warning():
         say(f"gwm: warning: {warning}")
+    network = initial_network(plan) if training else None
+    if training and plan.trains_teacher:
+        plan.begin()
+        train_own_teacher(plan)
     with open_run(plan.job, plan.options, Workload()) as run:
-        if training:
-            _make_detector(run, plan, training)
+        if training and network:
+            _make_detector(run, plan, training, network)
         else:
             say_if_outdated(plan.config, plan.first_inputs)
         ownership.delete_temporary_files(output, "distill")
@@ -100,9 +109,8 @@ def distill(config: DistillConfig) -> dict[str, Any]:
     return summary
 
 
-def _make_detector(run: Run, plan: DistillPlan, training: TrainConfig) -> None:
+def _make_detector(run: Run, plan: DistillPlan, training: TrainConfig, network: CompactNetwork) -> None:
     """Takes all steps from the examples to the detector. Each goes on where an earlier run has stopped."""
-    network = initial_network(plan)
     examples = None
     if truth := plan.labels.objects:
         examples = read_example_images(plan, truth)
@@ -140,6 +148,9 @@ def _train_with_teacher(
 ) -> _Trained:
     teacher = obtain_teacher(run, plan, examples)
     sample = label_sample(run, plan, teacher, examples)
+    if sample.references:
+        sample = correct_by_motion(run, plan, sample)
+        sample = relabel_stills(run, training, network, sample)
     untrained = CompactDetector(
         network=network,
         pyramid=pyramid_for(sample, plan.recipe),
@@ -151,6 +162,8 @@ def _train_with_teacher(
     state = train_detector(run, training, untrained, sample, teacher)
     ownership.write_json(storage.join(plan.config.output, LABELLED), read_labelled(teacher.url))
     record = {"teacher": without_secrets(teacher.url), "labelled_images": len(sample.titles)}
+    if sample.references:
+        record["motion"] = motion_record(sample, plan.config)
     return _Trained(teacher, sample, state, record)
 
 
@@ -212,9 +225,10 @@ def _verdict(plan: DistillPlan, record: Mapping[str, Any]) -> dict[str, Any]:
     warnings = [
         keep_teacher,
         failure_warning(record),
+        motion_warning(record),
         class_warning(record),
         plan.few_examples_warning(),
-        read_validation(plan.fit_config().output).get("warning"),
+        read_validation(plan.teacher_url).get("warning"),
     ]
     if not record.get("has_outlines", True):
         warnings.append(NO_OUTLINES)

@@ -37,7 +37,7 @@ from gwm_model.postprocessing.boxes import size
 WORK = "work"
 """The folder of the output that is deleted when the detector is finished."""
 TEACHER = "teacher"
-"""The folder of the output with the teacher that was fitted to the examples."""
+"""The folder of the output with the teacher that was trained on the videos, or fitted to the examples."""
 FEW_OF_A_CLASS = 5
 """A class with fewer example objects is named in a warning."""
 WHAT_TEACHES = "give examples= with the boxes of three images, or model= with the output of gwm train"
@@ -70,6 +70,21 @@ class DistillPlan:
         return LIGHT if self.settings.distills_light_network or not self.config.use_teacher else RESNET
 
     @property
+    def uses_motion(self) -> bool:
+        """Whether motion corrects the labels. Examples win over it, since they may mean only some of what moves."""
+        return self.settings.corrects_labels_by_motion and self.config.examples is None
+
+    @property
+    def trains_teacher(self) -> bool:
+        """Whether the teacher is first trained on the videos, because neither a model nor examples are given."""
+        return self.config.model is None and self.config.examples is None
+
+    @property
+    def teacher_url(self) -> str:
+        """The folder for a teacher that the command trains or fits."""
+        return storage.join(self.config.output, TEACHER)
+
+    @property
     def is_finished(self) -> bool:
         """Whether the detector is written."""
         return storage.exists(storage.join(self.config.output, CONFIG_FILE))
@@ -83,12 +98,16 @@ class DistillPlan:
         config = self.config
         fit = AdaptConfig(
             images=config.images,
-            output=storage.join(config.output, TEACHER),
+            output=self.teacher_url,
             model=config.model,
             examples=config.examples,
             classes=config.classes,
         )
         return self.options.applied_to(fit)
+
+    def teacher_options(self) -> SharedOptions:
+        """Returns the options for the jobs that train the teacher. Only the detector is registered in MLflow."""
+        return replace(self.options, tracking=replace(self.options.tracking, registered_model=None))
 
     def begin(self) -> None:
         """Creates the output, and records its inputs so that a rerun notices changes."""
@@ -131,12 +150,10 @@ class DistillPlan:
 
 
 def checked_examples(config: DistillConfig) -> ExampleLabels:
-    """Reads the labels of the examples. Raises GwmError if they cannot be used, or if nothing can teach."""
+    """Reads the labels of the examples. Raises GwmError if they cannot be used."""
     if not config.use_teacher:
         _check_without_teacher(config)
     if config.examples is None:
-        if config.model is None or is_builtin(config.model):
-            raise GwmError(f"gwm distill has nothing to learn from: {WHAT_TEACHES}.")
         if config.classes and config.validation is None:
             raise GwmError(
                 "classes= chooses among the categories of examples= or validation=: give one of them."
@@ -178,6 +195,7 @@ def plan_distillation(config: DistillConfig) -> DistillPlan:
     labels = checked_examples(config)
     first_inputs = [*islice(inputs_of(config), READ_AT_ONCE)]
     model = _given_model(config)
+    check_can_learn(config)
     config = config_paths.with_absolute_paths(replace(config, model=model.url if model else None))
     follow_inputs(config.output, config.images, first_inputs)
     contents = {
@@ -191,6 +209,16 @@ def plan_distillation(config: DistillConfig) -> DistillPlan:
     options = replace(SharedOptions.of(config), decode=job.config.decode)
     settings = begun.settings if begun else OutputSettings()
     return DistillPlan(job=job, labels=labels, options=options, first_inputs=first_inputs, settings=settings)
+
+
+def check_can_learn(config: DistillConfig) -> None:
+    """Raises GwmError if there are only still images, without a teacher or examples. An archive may hold videos."""
+    if config.examples is not None or not (config.model is None or is_builtin(config.model)):
+        return
+    if all(source.kind == "image" for source in inputs_of(config)):
+        raise GwmError(
+            f"{config.images} has no video, so gwm distill has nothing to learn from: {WHAT_TEACHES}."
+        )
 
 
 def _given_model(config: DistillConfig) -> Model | None:

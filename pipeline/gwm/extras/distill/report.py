@@ -6,6 +6,7 @@ from typing import Any
 from gwm.common.console import counted, printable
 from gwm.extras.distill.classes import EVIDENCE, MIN_OBJECTS, class_warning
 from gwm.extras.distill.differences import Difference
+from gwm.extras.distill.motion_report import motion_blocks
 from gwm.formats import ownership
 from gwm.formats.validation import FEW_OBJECTS
 from gwm.io import storage
@@ -163,7 +164,12 @@ def write_distillation_report(output: str, inputs: str, summary: Summary) -> Non
         title="The compact detector and its teacher" if summary["teacher"] else "The compact detector",
         lead=summary["comparison"],
         warning=summary.get("warning", ""),
-        blocks=[_table(summary), *_class_table(summary), _differences(output, summary)],
+        blocks=[
+            _table(summary),
+            *_class_table(summary),
+            *motion_blocks(output, summary),
+            _differences(output, summary),
+        ],
         facts=facts,
         losses=read_losses(output),
     )
@@ -223,4 +229,6 @@ def _differences(output: str, summary: Summary) -> Block:
             f"On {counted(agreement['images'], 'held-out image')}, the detector has AP50 {100 * agreement['ap50']:.0f} "
             "against the teacher's boxes. Red boxes mark objects that only one model finds; either may be right."
         )
+    if summary.get("motion", {}).get("corrected_frames"):
+        text += " The teacher's boxes include the corrections by motion."
     return Block(title="Where they differ most", text=text, samples=samples)

@@ -8,11 +8,22 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import NamedTuple
 
+import numpy as np
+
 from gwm.common.console import Progress, printable, say, without_secrets
 from gwm.common.errors import UnitError
 from gwm.config import DistillConfig, FrameSelection
 from gwm.engine.planning import check_size
 from gwm.engine.stage import Stage
+from gwm.extras.distill.references import (
+    MAX_REFERENCES,
+    MIN_REFERENCES,
+    REFERENCE_PIXELS,
+    REFERENCES_PER_PLACE,
+    References,
+    copy_name,
+    input_of,
+)
 from gwm.formats import ownership
 from gwm.formats.truth.pictures import Picture
 from gwm.inputs.kinds import Source
@@ -27,6 +38,9 @@ from gwm_model.detector.compact.familiarity import grey_outside
 from gwm_model.images import Image, anchor_positions, as_pixels, downscaled_size, encode_image
 from gwm_model.stills import Downscaler
 
+SAMPLE = "sample"
+REFERENCES = "references"
+"""The folders in the work folder with the copies."""
 MAX_LISTED = 1_000_000
 """The sample is drawn from the first so many inputs, whose listing takes a minute or two in a bucket."""
 LISTED_AT_ONCE = 1_000
@@ -45,6 +59,13 @@ class Draw(NamedTuple):
     number: int
     source: Source
     num_frames: int
+    num_references: int = 0
+    """The most reference frames, if it is a video whose motion corrects the labels."""
+
+    @property
+    def name(self) -> str:
+        """The start of the names of its copies."""
+        return f"input-{self.number:07d}"
 
 
 class Copied(NamedTuple):
@@ -53,6 +74,7 @@ class Copied(NamedTuple):
     titles: dict[str, str]
     """The name of each image or frame for people, by the name of its copy."""
     error: str = ""
+    references: References | None = None
 
 
 class _Candidates:
@@ -146,6 +168,17 @@ def choose_sample(
     return [Draw(number, source, counts[source]) for number, source in enumerate(in_order)]
 
 
+def with_references(draws: Sequence[Draw], max_frames: int) -> list[Draw]:
+    """Shares the reference frames among the videos. If they are too many for that, only some get any."""
+    videos = [draw for draw in draws if draw.source.kind != "image"]
+    budget = max(MAX_REFERENCES, REFERENCES_PER_PLACE * max_frames)
+    watched = {
+        videos[position].number for position in anchor_positions(len(videos), budget // MIN_REFERENCES)
+    }
+    count = min(MAX_REFERENCES, budget // max(1, len(watched)))
+    return [draw._replace(num_references=count) if draw.number in watched else draw for draw in draws]
+
+
 def _first_inputs(inputs: Iterable[Source], progress: Progress) -> Iterator[Source]:
     """Yields up to MAX_LISTED inputs, and warns if there are more."""
     remaining = iter(inputs)
@@ -176,18 +209,19 @@ def _with_members(config: DistillConfig, inputs: Iterable[Source]) -> Iterator[S
 
 def training_weights(names: Iterable[str]) -> dict[str, float]:
     """Returns the weight of each copy that `CopySample` has made, so that long videos do not drown the other inputs."""
-    inputs = {name: name.rpartition("-")[0] for name in names}
+    inputs = {name: input_of(name) for name in names}
     num_copies = Counter(inputs.values())
     return {name: min(1.0, MAX_VIDEO_WEIGHT / num_copies[source]) for name, source in inputs.items()}
 
 
 class CopySample(Stage[Draw, Copied]):
-    """The stage that decodes the sample. What lies outside a region of interest becomes grey."""
+    """The stage that decodes the sample and its reference frames. Outside a region of interest, they become grey."""
 
     def __init__(
-        self, folder: str, selection: FrameSelection, side_px: int, examples: Sequence[Picture]
+        self, work_url: str, selection: FrameSelection, side_px: int, examples: Sequence[Picture]
     ) -> None:
-        self._folder = folder
+        self._folder = storage.join(work_url, SAMPLE)
+        self._references_folder = storage.join(work_url, REFERENCES)
         self._selection = selection
         self._side_px = side_px
         self._example_titles = {picture.title for picture in examples}
@@ -196,37 +230,58 @@ class CopySample(Stage[Draw, Copied]):
     def work(self, unit: Draw) -> Iterator[Copied]:
         """Copies an image, or some frames of a video. If that fails, the frames before the fault are kept."""
         titles: dict[str, str] = {}
+        references = None
         try:
-            for picture, image in (
-                self._still(unit.source) if unit.source.kind == "image" else self._frames(unit)
-            ):
-                if picture.title not in self._example_titles:
-                    name = f"input-{unit.number:07d}-{len(titles):07d}.jpg"
-                    ownership.write_bytes(storage.join(self._folder, name), encode_image(image))
-                    titles[name] = printable(without_secrets(picture.title))
+            if unit.source.kind == "image":
+                self._copy(unit, Picture(unit.source), self._still(unit.source), titles)
+            else:
+                references = self._copy_frames(unit, titles)
         except UnitError as error:
             yield Copied(titles, printable(without_secrets(str(error))))
         else:
-            yield Copied(titles)
+            yield Copied(titles, references=references)
 
-    def _still(self, source: Source) -> Iterator[tuple[Picture, Image]]:
+    def _copy(self, unit: Draw, picture: Picture, image: Image, titles: dict[str, str]) -> None:
+        """Writes an image unless it is an example, and adds it to the titles of its input's copies."""
+        if picture.title not in self._example_titles:
+            name = copy_name(unit.name, len(titles))
+            ownership.write_bytes(storage.join(self._folder, name), encode_image(image))
+            titles[name] = printable(without_secrets(picture.title))
+
+    def _still(self, source: Source) -> Image:
         files = FrameList(kind="files", urls=(source.url,))
         loaded = load_stills(files, self._selection, Downscaler(self._side_px))
         if error := loaded.errors[0]:
             raise UnitError(error)
-        yield Picture(source), self._watched(as_pixels(loaded.pictures[0]), source, loaded.sizes_px[0])
+        return self._watched(as_pixels(loaded.pictures[0]), source, loaded.sizes_px[0])
 
-    def _frames(self, unit: Draw) -> Iterator[tuple[Picture, Image]]:
+    def _copy_frames(self, unit: Draw, titles: dict[str, str]) -> References | None:
+        """Copies a video's frames and any reference frames, in one pass."""
         index = sandboxed(self._selection, probe, unit.source)
         size_px = index.height_px, index.width_px
         check_size(unit.source, *size_px, self._selection)
         selected = index.selected(self._selection)
         frames = all_frames(unit.source, index)
         copied_px = downscaled_size(*size_px, self._side_px)
+        sampled = selected[anchor_positions(len(selected), unit.num_frames)].tolist()
+        num_references = min(
+            unit.num_references, max(MIN_REFERENCES, REFERENCE_PIXELS // math.prod(copied_px))
+        )
+        references = selected[anchor_positions(len(selected), num_references)].tolist()
         with closing_video(self._selection):
-            for number in selected[anchor_positions(len(selected), unit.num_frames)].tolist():
+            for number in sorted({*sampled, *references}):
                 (frame,) = frames.pick([number]).read(*copied_px, self._selection, keep_open=True)
-                yield Picture(unit.source, number), self._watched(channels_last(frame), unit.source, size_px)
+                image = self._watched(channels_last(frame), unit.source, size_px)
+                if number in sampled:
+                    self._copy(unit, Picture(unit.source, number), image, titles)
+                if number in references:
+                    name = copy_name(unit.name, references.index(number))
+                    ownership.write_bytes(storage.join(self._references_folder, name), encode_image(image))
+        if not references:
+            return None
+        duration_s = float(np.ptp(index.at_rate(self._selection.frame_rate).times_s[selected]))
+        is_sampled = [number in sampled for number in references]
+        return References(self._references_folder, unit.name, is_sampled, duration_s)
 
     def _watched(self, image: Image, source: Source, size_px: tuple[int, int]) -> Image:
         region = self._regions.watched(source.name, size_px)

@@ -1,7 +1,7 @@
 """The teacher's part of a distillation: it is fitted to the examples, and the masks job runs it on the sample."""
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from gwm.common.console import counted, inform, say
 from gwm.common.errors import GwmError
@@ -10,20 +10,29 @@ from gwm.engine.run import Run
 from gwm.engine.workload import Workload
 from gwm.extras.adapt.examples import SIDE_PX, BoxedExamples, fit_instance_head, without_examples
 from gwm.extras.adapt.plan import check_takes_boxes, inputs_of, open_job
-from gwm.extras.distill.plan import TEACHER, DistillPlan
-from gwm.extras.distill.sample import CopySample, choose_sample
+from gwm.extras.distill.corrections import CorrectedImage
+from gwm.extras.distill.plan import DistillPlan
+from gwm.extras.distill.references import References, input_of, read_references, write_references
+from gwm.extras.distill.sample import REFERENCES, SAMPLE, CopySample, choose_sample, with_references
 from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import MaskRow, mask_rows
 from gwm.formats.model import Model, builtin_segmenter, write_segmenter
 from gwm.formats.record import read_record
+from gwm.formats.rle import decode_in_box
 from gwm.io import storage
 from gwm.masks.job import masks_job, write_masks
 from gwm.masks.routing import Router
 from gwm.resume.to_do import JobInputs
 from gwm_model.config import CONFIG_FILE, RefineConfig
-from gwm_model.detector.compact.labels import BACKGROUND_CONFIDENCE
+from gwm_model.detector.compact.labels import (
+    BACKGROUND_CONFIDENCE,
+    WITH_EXAMPLES,
+    LabelRule,
+    rule_without_examples,
+)
 from gwm_model.detector.labels.boxes import BoxExample
+from gwm_model.detector.objects import Instance
 from gwm_model.images import Image, anchor_positions, as_pixels, decode_image, encode_image
 
 HELD_OUT_SHARE = 1 / 8
@@ -44,6 +53,10 @@ class LabelledSample:
     labels: Dataset | None
     """None without a teacher. Each copy is then a shard of its own, and shows no object."""
     shards: Sequence[str]
+    references: Mapping[str, References] = field(default_factory=dict)
+    """The reference frames of the videos whose motion is watched, by the names of these inputs."""
+    corrections: Mapping[str, CorrectedImage] = field(default_factory=dict)
+    """What replaces the teacher's objects in some copies."""
 
     @property
     def held_out(self) -> set[str]:
@@ -53,6 +66,11 @@ class LabelledSample:
         names = sorted(self.titles)
         count = min(MAX_HELD_OUT, round(HELD_OUT_SHARE * len(names)))
         return {names[index] for index in anchor_positions(len(names), count)}
+
+    def static_videos(self) -> list[References]:
+        """Returns the videos in which motion has corrected some frames."""
+        corrected = {*map(input_of, self.corrections)}
+        return [video for name, video in self.references.items() if name in corrected]
 
     def only_examples(self) -> "LabelledSample":
         """Returns the sample without its copies of inputs."""
@@ -67,18 +85,36 @@ class LabelledSample:
             else:
                 yield from (row for row in mask_rows(self.labels.read_shard(shard)) if not row.error)
 
+    def objects_of(self, row: MaskRow) -> list[Instance]:
+        """Decodes the objects of one copy: the corrected ones, or else the teacher's."""
+        correction = self.corrections.get(row.source)
+        instances = []
+        for record in correction.objects if correction else row.objects:
+            mask, box = decode_in_box(record.rle, record.size_px)
+            instances.append(Instance(mask, box.left, box.top, record.confidence or 0.0, record.box))
+        return instances
+
+    def label_rule(self) -> LabelRule:
+        """Returns how these objects become pseudo-labels. It follows from the teacher's own, before any correction."""
+        if self.examples:
+            return WITH_EXAMPLES
+        return rule_without_examples(
+            record.confidence or 0.0 for row in self.rows() for record in row.objects
+        )
+
     def image(self, name: str) -> Image:
         """Reads one copy."""
         return decode_image(storage.read_bytes(storage.join(self.folder, name)))
 
 
 def existing_teacher(plan: DistillPlan) -> Model | None:
-    """Returns the teacher, unless it has yet to be fitted to the examples."""
+    """Returns the teacher, unless it has yet to be trained, or fitted to the examples."""
     given = plan.job.model
     record = read_record(given.url) if given else None
-    if plan.labels.objects is None or (record and record.text("examples_sha256") == plan.labels.digest):
+    is_fitted = record and record.text("examples_sha256") == plan.labels.digest
+    if given and (plan.labels.objects is None or is_fitted):
         return given
-    url = storage.join(plan.config.output, TEACHER)
+    url = plan.teacher_url
     return Model.open(url) if storage.exists(storage.join(url, CONFIG_FILE)) else None
 
 
@@ -87,7 +123,7 @@ def obtain_teacher(run: Run, plan: DistillPlan, examples: BoxedExamples | None) 
     if teacher := existing_teacher(plan):
         return teacher
     if examples is None:
-        raise ValueError("a plan has a model or examples")
+        raise ValueError("without examples, the teacher is given or trained first")
     job, _ = open_job(plan.fit_config(), plan.labels.digest, plan.first_inputs)
     check_takes_boxes(job)
     inform("gwm: the teacher is fitted to the examples first.")
@@ -104,19 +140,28 @@ def copy_sample(
     run: Run, plan: DistillPlan, examples: BoxedExamples | None, side_px: int = 0
 ) -> LabelledSample:
     """Copies the examples and a sample of the inputs, which has no labels yet. A teacher may ask for a larger side."""
-    folder = plan.work_url("sample")
+    folder = plan.work_url(SAMPLE)
     by_name = {
         f"example-{index:03d}.jpg": image for index, image in enumerate(examples.images if examples else ())
     }
     if not storage.exists(titles_url := plan.work_url("sample.json")):
-        ownership.delete_own_files(plan.work_url(), ["sample/"])  # a killed run may have listed other inputs
+        # A killed run may have listed other inputs.
+        ownership.delete_own_files(plan.work_url(), [f"{SAMPLE}/", f"{REFERENCES}/"])
         side_px = max(SIDE_PX, side_px, examples.longest_side_px() if examples else 0)
         for name, example in by_name.items():
             ownership.write_bytes(storage.join(folder, name), encode_image(as_pixels(example.image)))
-        ownership.write_json(titles_url, _copy_inputs(run, plan, folder, side_px, examples))
+        titles, references = _copy_inputs(run, plan, side_px, examples)
+        if plan.uses_motion:
+            write_references(plan.work_url(REFERENCES), references)
+        ownership.write_json(titles_url, titles)
     titles = storage.read_json(titles_url)
     return LabelledSample(
-        folder=folder, titles=titles, examples=by_name, labels=None, shards=[*by_name, *sorted(titles)]
+        folder=folder,
+        titles=titles,
+        examples=by_name,
+        labels=None,
+        shards=[*by_name, *sorted(titles)],
+        references=read_references(plan.work_url(REFERENCES)) if plan.uses_motion else {},
     )
 
 
@@ -152,21 +197,26 @@ def label_sample(
 
 
 def _copy_inputs(
-    run: Run, plan: DistillPlan, folder: str, side_px: int, examples: BoxedExamples | None
-) -> dict[str, str]:
-    """Copies a sample of the inputs into a folder; returns their titles. Raises GwmError if none can be read."""
+    run: Run, plan: DistillPlan, side_px: int, examples: BoxedExamples | None
+) -> tuple[dict[str, str], list[References]]:
+    """Copies a sample of the inputs; returns their titles and reference frames. Raises GwmError if none can be read."""
     config = plan.config
     labelled = examples.inputs if examples else []
     purpose = "for the teacher to label" if config.use_teacher else "to calibrate the detector on"
     inform(f"gwm: choosing up to {config.max_frames:,} images and frames {purpose}.")
     draws = choose_sample(config, inputs_of(config), labelled)
-    stage = CopySample(folder, config.decode, side_px, labelled)
+    if plan.uses_motion:
+        draws = with_references(draws, config.max_frames)
+    stage = CopySample(plan.work_url(), config.decode, side_px, labelled)
     workload = Workload.of_images(sum(draw.num_frames for draw in draws))
     titles: dict[str, str] = {}
+    references = []
     errors = []
     with run.start(plan.job, workload, unit="inputs", total=len(draws), is_last=False) as running:
         for copied in running.executor.run([stage], draws):
             titles |= copied.titles
+            if copied.references:
+                references.append(copied.references)
             if copied.error:
                 errors.append(copied.error.rstrip("."))
             running.progress.advance()
@@ -177,4 +227,4 @@ def _copy_inputs(
         say(
             f"gwm: the sample lacks {counted(len(errors), 'input')} that cannot be read, such as: {errors[0]}."
         )
-    return titles
+    return titles, references

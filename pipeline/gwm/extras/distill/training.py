@@ -38,7 +38,7 @@ from gwm_model.detector.compact.loss import Batch
 from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.compact.network import CompactNetwork
 from gwm_model.detector.compact.pieces import PIECE_PX, SPARE_RESOLUTION
-from gwm_model.detector.compact.recipes import LIGHT
+from gwm_model.detector.compact.recipes import RESNET
 from gwm_model.detector.compact.sampling import SAMPLING, CropSampler
 from gwm_model.detector.compact.training import make_optimizer, train_step
 from gwm_model.detector.compact.workers import share_batch_norm
@@ -67,8 +67,8 @@ BATCHES_AHEAD = 8
 CACHED_PIXELS = 2**26
 """A worker keeps decoded pieces with about so many pixels, of five bytes each."""
 STEPS_PER_PIECE = 8
-"""If that is not all of them, each place of the batch keeps its piece for so many steps. Reading a piece takes ten times
-as long as cropping it."""
+"""If that is not all of them, each place of the batch keeps its piece for so many steps. Reading a piece takes ten
+times as long as cropping it."""
 
 
 class TrainingData(NamedTuple):
@@ -219,27 +219,36 @@ def left_out_examples(sample: LabelledSample) -> list[str]:
     return [names[index] for index in last_fold([*sample.examples.values()])]
 
 
+def with_usual_steps(config: TrainConfig, detector: CompactDetector, sample: LabelledSample) -> TrainConfig:
+    """Returns the config with the number of steps for a labelled sample, unless the user has given one."""
+    growth = max(_growth_by_examples(detector, sample), _growth(len(sample.titles) / USUAL_IMAGES))
+    return replace(config, num_steps=config.num_steps or round(USUAL_STEPS * growth))
+
+
 def train_detector(
     run: Run, config: TrainConfig, detector: CompactDetector, sample: LabelledSample, teacher: Model
 ) -> TrainingState:
     """Trains a detector from its last checkpoint on, into the folder TRAINED; returns the final state."""
-    examples_px = (
-        len(sample.examples) * detector.pyramid.side_px**2 if detector.network.recipe == LIGHT else 0
-    )
-    of_examples = _growth(examples_px / USUAL_AREA_PX)
-    usual_steps = round(USUAL_STEPS * max(of_examples, _growth(len(sample.titles) / USUAL_IMAGES)))
-    config = replace(config, num_steps=config.num_steps or usual_steps)
+    config = with_usual_steps(config, detector, sample)
     stage = WritePieces(sample, detector, config.output)
     if sample.examples and sample.titles:
-        stage = WriteFusedPieces(sample, teacher, _co_teacher(run, config, detector, sample), config.output)
+        inform("gwm: a co-teacher learns from the examples alone, and then revises the teacher's labels.")
+        co_teacher = train_co_teacher(run, config, detector, sample.only_examples())
+        stage = WriteFusedPieces(sample, teacher, co_teacher, config.output)
     data = TrainingData(
         store_training_set(run, stage),
         [*sample.examples],
         left_out_examples(sample),
-        example_share=1 - (1 - SAMPLING.example_share) / of_examples,
+        example_share=1 - (1 - SAMPLING.example_share) / _growth_by_examples(detector, sample),
     )
     inform(f"gwm: training the detector for {counted(config.num_steps, 'step')}.")
     return _train(run, config, detector, data, run.logger)
+
+
+def _growth_by_examples(detector: CompactDetector, sample: LabelledSample) -> float:
+    if detector.network.recipe == RESNET:
+        return 1.0
+    return _growth(len(sample.examples) * detector.pyramid.side_px**2 / USUAL_AREA_PX)
 
 
 def _growth(times_the_usual_data: float) -> float:
@@ -265,12 +274,13 @@ def train_on_examples(
     return _train(run, config, detector, data, run.logger)
 
 
-def _co_teacher(run: Run, config: TrainConfig, detector: CompactDetector, sample: LabelledSample) -> Model:
-    """Trains the same network on the examples alone, unless an earlier run has. MLflow gets no curves of it."""
+def train_co_teacher(
+    run: Run, config: TrainConfig, detector: CompactDetector, sample: LabelledSample
+) -> Model:
+    """Trains the same network briefly on a part of the sample, unless an earlier run has. MLflow gets no curves."""
     folder = storage.join(config.output, CO_TEACHER)
     if not storage.exists(storage.join(folder, TRAINED, CONFIG_FILE)):
-        inform("gwm: training a co-teacher on the examples alone, which then revises the teacher's labels.")
-        pieces = store_training_set(run, WritePieces(sample.only_examples(), detector, folder))
+        pieces = store_training_set(run, WritePieces(sample, detector, folder))
         config = replace(
             config, output=folder, num_steps=math.ceil(CO_TEACHER_STEPS_SHARE * config.num_steps)
         )

@@ -19,17 +19,14 @@ from gwm.extras.distill.teacher import LabelledSample
 from gwm.formats import ownership
 from gwm.formats.masks import MaskRow
 from gwm.formats.model import Model
-from gwm.formats.rle import decode_in_box
 from gwm.io import storage
 from gwm_model.config import MIN_CONFIDENCE
 from gwm_model.detector.compact.fusion import fuse_objects
 from gwm_model.detector.compact.labels import (
     BACKGROUND_CONFIDENCE,
-    WITH_EXAMPLES,
-    LabelRule,
+    boxes_of,
     labelled_example,
     pseudo_labelled,
-    rule_without_examples,
 )
 from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.compact.naming import fit_class_probe
@@ -101,15 +98,6 @@ def _encode(piece: Piece) -> bytes:
     return bytes(save({name: np.ascontiguousarray(values) for name, values in arrays.items()}))
 
 
-def instances_of(row: MaskRow) -> list[Instance]:
-    """Decodes the teacher's objects of one image."""
-    instances = []
-    for record in row.objects:
-        mask, box = decode_in_box(record.rle, record.size_px)
-        instances.append(Instance(mask, box.left, box.top, record.confidence or 0.0, record.box))
-    return instances
-
-
 class WritePieces(Stage[str, EntriesByImage]):
     """The stage that joins the images of one shard with their labels, and stores their pieces."""
 
@@ -120,7 +108,7 @@ class WritePieces(Stage[str, EntriesByImage]):
         )
         self._trained_on = {*sample.examples, *sample.titles} - sample.held_out
         self._weights = training_weights(sample.titles)
-        self._rule = _rule_for(sample)
+        self._rule = sample.label_rule()
         self._class_names = [category.name for category in detector.classes]
 
     def work(self, unit: str) -> Iterator[EntriesByImage]:
@@ -133,9 +121,11 @@ class WritePieces(Stage[str, EntriesByImage]):
 
     def _write(self, row: MaskRow) -> Iterator[PieceEntry]:
         if example := self.sample.examples.get(row.source):
-            labelled = labelled_example(self._with_masks(example), instances_of(row), self._class_names)
+            labelled = labelled_example(
+                self._with_masks(example), self.sample.objects_of(row), self._class_names
+            )
         else:
-            labelled = self._pseudo_labelled(self.sample.image(row.source), instances_of(row))
+            labelled = self._pseudo_labelled(self.sample.image(row.source), self.sample.objects_of(row))
         for number, piece in enumerate(pieces_of(labelled, self.target.pyramid)):
             name = f"{row.source}-{number}.safetensors"
             ownership.write_bytes(storage.join(self.target.folder, name), _encode(piece))
@@ -217,15 +207,9 @@ def store_training_set(run: Run, stage: WritePieces) -> TrainingSet:
     return replace(target, entries=entries)
 
 
-def _rule_for(sample: LabelledSample) -> LabelRule:
-    if sample.examples:
-        return WITH_EXAMPLES
-    return rule_without_examples(record.confidence or 0.0 for row in sample.rows() for record in row.objects)
-
-
 def pyramid_for(sample: LabelledSample, recipe: Recipe) -> Pyramid:
     """Chooses the pyramid for the boxes of the examples, or else for the teacher's. Raises GwmError without any."""
-    held_out = sample.held_out
+    trained_on = sample.titles.keys() - sample.held_out
     relative_boxes = []
     sides_px = []
     class_names: list[str] = []
@@ -235,10 +219,10 @@ def pyramid_for(sample: LabelledSample, recipe: Recipe) -> Pyramid:
         if example := sample.examples.get(row.source):
             boxes = example.boxes
             class_names += example.categories
-        elif sample.examples or row.source in held_out:
+        elif sample.examples or row.source not in trained_on:
             continue
         else:
-            boxes = np.array([record.box for record in row.with_confident_objects(MIN_CONFIDENCE).objects])
+            boxes = boxes_of([each for each in sample.objects_of(row) if each.confidence >= MIN_CONFIDENCE])
         if len(boxes):
             sides_px.append(np.prod(row.size_px) ** 0.5)
             relative_boxes.append(boxes / sides_px[-1])
@@ -246,8 +230,9 @@ def pyramid_for(sample: LabelledSample, recipe: Recipe) -> Pyramid:
             box_weights += [image_weights.get(row.source, 1.0) / len(boxes) ** 0.5] * len(boxes)
     if not relative_boxes:
         raise GwmError(
-            "The teacher finds no object in the sample of the inputs, so there is nothing to learn: with another "
-            "output, give examples= with the boxes of three images, or a larger max_frames if objects are rare."
+            "The teacher finds no object in the sample of the inputs, nor does motion, so there is nothing to learn: "
+            "with another output, give examples= with the boxes of three images, or a larger max_frames if objects "
+            "are rare."
         )
     classes = np.array(class_names) if class_names and recipe.separates_classes else None
     weights = None if sample.examples or recipe == RESNET else np.array(box_weights)

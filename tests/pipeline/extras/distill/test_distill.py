@@ -33,6 +33,7 @@ from gwm_model import save_segmenter
 from gwm_model.detector import examples
 from gwm_model.detector.compact import naming
 from gwm_model.detector.compact.network import CompactNetwork
+from gwm_model.detector.compact.recipes import LIGHT
 from gwm_model.networks.segmenter import general_segmenter
 from tests.conftest import missing_download
 from tests.discs import Discs, discs_and_squares
@@ -85,7 +86,7 @@ def summary_of(output: Path | str) -> dict[str, Any]:
 def folder(dinov2_weights: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder with `inputs`, their `detector`, `new` images with their boxes, and the `objects` found in these."""
     try:
-        CompactNetwork(weights="pretrained")
+        CompactNetwork(weights="pretrained", recipe=LIGHT)
     except ValueError as error:
         missing_download(str(error))
     folder = tmp_path_factory.mktemp("distill")
@@ -287,7 +288,7 @@ def test_runs_that_die_while_labelling_and_training_end_with_the_same_detector(
 @pytest.mark.parametrize(
     ("words", "sentence"),
     [
-        ("distill inputs OUT", "nothing to learn from: give examples="),
+        ("distill new OUT", "has no video, so gwm distill has nothing to learn from: give examples="),
         ("distill inputs OUT model=start", "has no instance head"),
         ("distill inputs OUT model=detector", "give its teacher instead"),
         ("distill inputs OUT examples=boxes.json classes=[pig]", "has no class pig"),

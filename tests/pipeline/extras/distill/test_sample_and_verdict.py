@@ -86,7 +86,7 @@ def test_copies_follow_the_selection_of_frames_and_the_region(make_video: Any, t
     selection = FrameSelection(stride=2, roi="0,0,32,0,32,48,0,48")
     (copied,) = CopySample(str(tmp_path), selection, 2048, [Picture(video, 2)]).work(Draw(0, video, 5))
     assert [*copied.titles.values()] == ["a.mp4, frame 0", "a.mp4, frame 4"]
-    image = cv2.imread(str(tmp_path / min(copied.titles)))
+    image = cv2.imread(str(tmp_path / "sample" / min(copied.titles)))
     assert image[:, 40:].std() < 1 < image[:, :30].std()
 
 

@@ -1,0 +1,122 @@
+"""Corrects a teacher's objects in one frame by what moves there, and by what never does."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+import numpy as np
+
+from gwm_model.config import MIN_CONFIDENCE
+from gwm_model.detector.compact.labels import IGNORED_CONFIDENCE, boxes_of, split_at
+from gwm_model.detector.motion.scene import FrameMotion, Mover
+from gwm_model.detector.objects import Box, Instance
+from gwm_model.postprocessing.boxes import area, intersections, ious
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CorrectionSettings:
+    """The tuned values of the correction."""
+
+    sure_confidence: float = 0.6
+    """A mover of this confidence counts as much as an object of which the teacher is sure."""
+    matching_iou: float = 0.5
+    inside_share: float = 0.6
+    """One box lies in another that holds this share of it."""
+
+
+CORRECTION = CorrectionSettings()
+
+
+class Correction(NamedTuple):
+    """The corrected objects of a frame, and what motion has changed."""
+
+    objects: Sequence[Instance]
+    added: Sequence[Instance]
+    removed: Sequence[Instance]
+    """The teacher's objects that are now background or ignored."""
+
+
+def corrected(of_teacher: Sequence[Instance], motion: FrameMotion, *, is_short_clip: bool) -> Correction:
+    """Confirms the teacher's objects that move, removes those that do not, and adds the movers that it has missed.
+
+    What never moves in a long video becomes background, and so does what rests and is doubted by the teacher. Anything
+    else that rests may be an object, and is ignored.
+    """
+    confirmed, unconfirmed, unmatched = _match(of_teacher, motion.movers)
+    standing: list[Instance] = []
+    resting: list[Instance] = []
+    removed: list[Instance] = []
+    for instance in unconfirmed:
+        never_moves = motion.never_moves(instance.box)
+        if not never_moves and not motion.rests(instance):
+            standing.append(instance)
+            continue
+        removed.append(instance)
+        if instance.confidence >= MIN_CONFIDENCE and (is_short_clip or not never_moves):
+            resting.append(instance)
+    added = [
+        replace(mover.instance, confidence=_as_label(mover.instance))
+        for mover in unmatched
+        if mover.passes_by and not _is_explained(mover.instance, [*confirmed, *standing])
+    ]
+    return Correction([*confirmed, *standing, *map(_ignored, resting), *added], added, removed)
+
+
+def relabelled(of_teacher: Sequence[Instance], of_co_teacher: Sequence[Instance]) -> Correction:
+    """Lets a calibrated network that has learned from corrected frames take the place of motion, in a still image.
+
+    What only the teacher is confident of, and what the co-teacher doubts, is ignored.
+    """
+    confident, doubtful = split_at(of_co_teacher, MIN_CONFIDENCE)
+    confirmed, unconfirmed, unmatched = _match(
+        of_teacher, [Mover(each, passes_by=True) for each in confident]
+    )
+    added = [replace(mover.instance, confidence=_as_label(mover.instance)) for mover in unmatched]
+    removed, _ = split_at(unconfirmed, MIN_CONFIDENCE)
+    return Correction([*confirmed, *added, *map(_ignored, [*removed, *doubtful])], added, removed)
+
+
+def _ignored(instance: Instance) -> Instance:
+    return replace(instance, confidence=IGNORED_CONFIDENCE)
+
+
+def _as_label(instance: Instance) -> float:
+    """Returns a mover's confidence on the teacher's scale."""
+    return min(1.0, instance.confidence / CORRECTION.sure_confidence)
+
+
+def _match(
+    of_teacher: Sequence[Instance], movers: Sequence[Mover]
+) -> tuple[list[Instance], list[Instance], list[Mover]]:
+    """Returns the teacher's objects that a mover confirms, its other objects, and the other movers."""
+    confirmed = []
+    unconfirmed = []
+    unmatched = [*movers]
+    for instance in sorted(of_teacher, key=lambda instance: -instance.confidence):
+        (overlaps,) = ious(boxes_of([instance]), boxes_of([mover.instance for mover in unmatched]))
+        if overlaps.max(initial=0) > CORRECTION.matching_iou:
+            confirmed.append(_joined(instance, unmatched.pop(overlaps.argmax())))
+        else:
+            unconfirmed.append(instance)
+    return confirmed, unconfirmed, unmatched
+
+
+def _joined(instance: Instance, mover: Mover) -> Instance:
+    """Returns the teacher's mask with the mean of both boxes. A mover that passes by raises its confidence."""
+    if not mover.passes_by:
+        return instance
+    box = np.average(
+        boxes_of([instance, mover.instance]), 0, [instance.confidence, mover.instance.confidence]
+    )
+    confidence = min(1.0, instance.confidence + _as_label(mover.instance))
+    return replace(instance, confidence=confidence, extent=Box(*box.tolist()))
+
+
+def _is_explained(mover: Instance, objects: Sequence[Instance]) -> bool:
+    """Whether a mover is a part of one of the teacher's labels, or a group of several that touch."""
+    boxes = boxes_of([instance for instance in objects if instance.confidence >= MIN_CONFIDENCE])
+    box = boxes_of([mover])
+    (shared,) = intersections(box, boxes)
+    is_part = (shared > CORRECTION.inside_share * area(box)).any()
+    num_members = np.count_nonzero(shared > CORRECTION.inside_share * area(boxes))
+    return bool(is_part or num_members > 1)

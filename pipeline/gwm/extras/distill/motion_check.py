@@ -1,0 +1,65 @@
+"""Scores a detector against the motion of reference frames that it has not learned from, and warns if it fails."""
+
+from collections.abc import Iterator, Mapping
+from itertools import chain
+from typing import Any
+
+from gwm.extras.distill.references import References
+from gwm_model.detector.interface import DecodingRequest
+from gwm_model.detector.motion.check import MotionCounts, compare_with_motion
+from gwm_model.detector.motion.scene import StaticScene
+from gwm_model.images import anchor_positions
+from gwm_model.inference.compact_predictor import CompactPredictor
+
+MAX_VIDEOS = 4
+NUM_FRAMES = 24
+"""So many frames of so many videos are scored."""
+MIN_COUNT = 8
+"""A share of fewer things is no evidence."""
+MIN_FOUND_SHARE = 0.5
+MAX_STILL_SHARE = 0.5
+ADVICE = (
+    "Look at the report. If its objects are not those that you mean, draw boxes on three images, and distill anew with "
+    "examples=."
+)
+
+
+def check_by_motion(finder: CompactPredictor, watched: list[References]) -> dict[str, Any]:
+    """Returns the summary's `motion_check` of a calibrated detector; empty if no frame can be scored."""
+    videos = [watched[position] for position in anchor_positions(len(watched), MAX_VIDEOS)]
+    of_frames = [*chain.from_iterable(_counts(finder, video, NUM_FRAMES // len(videos)) for video in videos)]
+    if not of_frames:
+        return {}
+    total = MotionCounts(*map(sum, zip(*of_frames, strict=True)))
+    return {
+        "frames": len(of_frames),
+        "movers": total.movers,
+        "found_share": round(total.found_movers / total.movers, 4) if total.movers else None,
+        "objects": total.objects,
+        "still_share": round(total.still_objects / total.objects, 4) if total.objects else None,
+    }
+
+
+def _counts(finder: CompactPredictor, video: References, num_frames: int) -> Iterator[MotionCounts]:
+    frames = video.read()
+    if (scene := StaticScene.of(frames)) is None:
+        return
+    held_out = [
+        frame.picture for frame, is_sampled in zip(frames, video.is_sampled, strict=True) if not is_sampled
+    ]
+    for picture in (held_out[position] for position in anchor_positions(len(held_out), num_frames)):
+        if motion := scene.motion_in(picture):
+            (output,) = finder.raw_objects([finder.downscaler(picture)])
+            yield compare_with_motion(output.decode(DecodingRequest(size_px=picture.shape[:2])), motion)
+
+
+def motion_warning(summary: Mapping[str, Any]) -> str:
+    """Returns a warning if the detector misses most of what moves, or if most of its objects do not move."""
+    if not (check := summary.get("motion_check")):
+        return ""
+    faults = []
+    if check["movers"] >= MIN_COUNT and check["found_share"] < MIN_FOUND_SHARE:
+        faults.append(f"the detector finds only {100 * check['found_share']:.0f} % of the things that move")
+    if check["objects"] >= MIN_COUNT and check["still_share"] > MAX_STILL_SHARE:
+        faults.append(f"{100 * check['still_share']:.0f} % of the detector's objects do not move")
+    return f"In frames that it has not learned from, {', and '.join(faults)}. {ADVICE}" if faults else ""

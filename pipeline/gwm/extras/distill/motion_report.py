@@ -1,0 +1,75 @@
+"""Records and pictures what motion has changed in the teacher's labels, for the summary and report.html."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from gwm.common.console import counted
+from gwm.config import DistillConfig
+from gwm.extras.distill.differences import picture_with_boxes
+from gwm.extras.distill.references import input_of
+from gwm.extras.distill.teacher import LabelledSample
+from gwm.formats import ownership
+from gwm.io import storage
+from gwm.report.page import Block, Sample
+
+ADDED_COLOUR = (0, 255, 0)
+REMOVED_COLOUR = (255, 0, 0)
+
+
+def motion_record(sample: LabelledSample, config: DistillConfig) -> dict[str, Any]:
+    """Writes pictures of the frames that motion has changed most, and returns the summary's `motion`."""
+    frames = {
+        name: image for name, image in sample.corrections.items() if input_of(name) in sample.references
+    }
+    changes = {name: len(image.added) + len(image.removed) for name, image in frames.items()}
+    most_changed = sorted(filter(changes.get, sorted(changes)), key=changes.__getitem__, reverse=True)
+    pictured = most_changed[: config.report.num_samples]
+    for number, name in enumerate(pictured):
+        _, added, removed = frames[name]
+        colours = [ADDED_COLOUR] * len(added) + [REMOVED_COLOUR] * len(removed)
+        picture = picture_with_boxes(sample.image(name), [*added, *removed], colours)
+        ownership.write_bytes(_picture_url(config.output, number), picture)
+    return {
+        "videos": len(sample.references),
+        "static_videos": len(sample.static_videos()),
+        "corrected_frames": len(frames),
+        "added_objects": sum(len(image.added) for image in frames.values()),
+        "removed_objects": sum(len(image.removed) for image in frames.values()),
+        "relabelled_stills": len(sample.corrections) - len(frames),
+        "most_changed": [sample.titles[name] for name in pictured],
+    }
+
+
+def motion_blocks(output: str, summary: Mapping[str, Any]) -> list[Block]:
+    """Returns the report's section on motion, if any video was watched."""
+    if not (motion := summary.get("motion")):
+        return []
+    if not motion["corrected_frames"]:
+        text = "No video shows anything move before a static camera, so the teacher's labels have stayed as they are."
+    else:
+        text = (
+            f"In {counted(motion['corrected_frames'], 'frame')} of {counted(motion['static_videos'], 'static video')}, "
+            f"motion has added {counted(motion['added_objects'], 'object')} to the teacher's (green), and removed "
+            f"{motion['removed_objects']:,} that rest or never move (red)."
+        )
+    samples = [
+        Sample(name=title, pictures={"added and removed": picture})
+        for number, title in enumerate(motion["most_changed"])
+        if (picture := storage.read_if_present(_picture_url(output, number)))
+    ]
+    if not (check := summary.get("motion_check")):
+        return [Block(title="Motion", text=text, samples=samples)]
+    header = [f"in {counted(check['frames'], 'held-out frame')}", "per cent", "of"]
+    rows = [
+        ["moving things that the detector finds", _per_cent(check["found_share"]), f"{check['movers']:,}"],
+        ["its objects that do not move", _per_cent(check["still_share"]), f"{check['objects']:,}"],
+    ]
+    return [Block(title="Motion", text=text, header=header, rows=rows, samples=samples)]
+
+
+def _per_cent(share: float | None) -> str:
+    return "" if share is None else f"{100 * share:.0f}"
+
+
+def _picture_url(output: str, number: int) -> str:
+    return storage.join(output, "pictures", f"{number}-motion.jpg")

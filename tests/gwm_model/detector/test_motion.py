@@ -1,0 +1,177 @@
+"""Motion corrects a teacher's objects on a static camera, and says nothing where it cannot know."""
+
+from collections.abc import Callable
+
+import cv2
+import numpy as np
+import pytest
+
+from gwm_model.detector.compact.calibration import threshold_without_examples
+from gwm_model.detector.compact.labels import IGNORED_CONFIDENCE, LabelRule, boxes_of
+from gwm_model.detector.metrics import ImageComparison
+from gwm_model.detector.motion.check import MotionCounts, compare_with_motion
+from gwm_model.detector.motion.labels import corrected, relabelled
+from gwm_model.detector.motion.scene import FrameMotion, StaticScene
+from gwm_model.detector.objects import Box, Instance
+from gwm_model.postprocessing.boxes import ious
+from gwm_model.scene.background import NumberedFrame
+from tests.street import PAINT, WALKER_PX, street, walkers
+
+NUM_FRAMES = 48
+Filming = Callable[[int], np.ndarray]
+
+
+def scene_of(film: Filming) -> StaticScene | None:
+    return StaticScene.of([NumberedFrame(film(time), time) for time in range(0, NUM_FRAMES, 3)])
+
+
+def motion_at(time: int, film: Filming) -> FrameMotion:
+    scene = scene_of(film)
+    assert scene is not None
+    motion = scene.motion_in(film(time))
+    assert motion is not None
+    return motion
+
+
+def found(box: Box, confidence: float) -> Instance:
+    return Instance(
+        np.ones((box.bottom - box.top, box.right - box.left), bool), box.left, box.top, confidence
+    )
+
+
+def are_at(instances: list[Instance], boxes: list[Box]) -> bool:
+    overlaps = ious(boxes_of(instances), np.array(boxes, float))
+    return len(instances) == len(boxes) and bool((overlaps.max(0) > 0.6).all())
+
+
+@pytest.fixture(scope="module")
+def motion() -> FrameMotion:
+    return motion_at(20, street)
+
+
+def test_movers_are_added_or_confirmed_and_paint_becomes_background(motion: FrameMotion) -> None:
+    seen, missed = walkers(20)
+    correction = corrected([found(seen, 0.35), found(PAINT, 0.9)], motion, is_short_clip=False)
+    assert are_at([*correction.objects], [seen, missed])
+    assert min(instance.confidence for instance in correction.objects) == 1
+    assert are_at([*correction.added], [missed])
+    assert are_at([*correction.removed], [PAINT])
+
+
+def test_what_rests_through_a_short_clip_is_ignored(motion: FrameMotion) -> None:
+    correction = corrected([found(PAINT, 0.9)], motion, is_short_clip=True)
+    (resting,) = (instance for instance in correction.objects if instance.box == PAINT)
+    assert resting.confidence == IGNORED_CONFIDENCE
+
+
+def test_a_mover_replaces_a_box_that_is_far_too_large(motion: FrameMotion) -> None:
+    left, top, right, bottom = walkers(20)[1]
+    loose = Box(left - 9, top - 9, right + 9, bottom + 9)
+    correction = corrected([found(loose, 0.9)], motion, is_short_clip=False)
+    assert are_at([*correction.added], walkers(20))
+    assert are_at([*correction.removed], [loose])
+
+
+def test_objects_that_touch_keep_the_teachers_labels(motion: FrameMotion) -> None:
+    (left, top, right, bottom), other = walkers(20)
+    thirds = [Box(left, top, left + 5, bottom), Box(right - 5, top, right, bottom)]
+    correction = corrected([found(box, 0.8) for box in thirds], motion, is_short_clip=False)
+    assert are_at([*correction.objects], [*thirds, other])
+
+
+def test_a_trembling_camera_and_a_change_of_exposure_keep_the_movers() -> None:
+    def film(time: int) -> np.ndarray:
+        return cv2.add(np.roll(street(time), time % 2, axis=1), (time % 5 * 6,) * 3)
+
+    assert are_at([mover.instance for mover in motion_at(20, film).movers], walkers(20))
+
+
+def test_a_moving_camera_has_no_scene() -> None:
+    assert scene_of(lambda time: np.roll(street(time), 2 * time, axis=1)) is None
+
+
+@pytest.mark.parametrize("change", [np.flipud, lambda frame: frame // 4], ids=["cut", "night"])
+def test_motion_says_nothing_about_another_view_or_light(change: Callable[[np.ndarray], np.ndarray]) -> None:
+    scene = scene_of(street)
+    assert scene is not None
+    motion = scene.motion_in(np.ascontiguousarray(change(street(20))))
+    assert motion is None
+
+
+def with_clock(seconds_per_frame: float) -> Filming:
+    def film(time: int) -> np.ndarray:
+        frame = street(time)
+        minutes, seconds = divmod(round(50 + time * seconds_per_frame), 60)
+        frame[:20, 100:] = 0
+        return cv2.putText(frame, f"{minutes:02d}:{seconds:02d}", (104, 15), 0, 0.5, (255, 255, 255), 2)
+
+    return film
+
+
+def with_waves(time: int) -> np.ndarray:
+    frame = street(time)
+    frame[:30] = cv2.resize(np.random.default_rng(time).integers(40, 220, (8, 20, 1), np.uint8), (160, 30))[
+        ..., None
+    ]
+    return frame
+
+
+def with_lamp(time: int) -> np.ndarray:
+    frame = street(time)
+    frame[:36, 90:] = cv2.convertScaleAbs(frame[:36, 90:], alpha=1.5 if time in (7, 20, 44) else 1)
+    return frame
+
+
+@pytest.mark.parametrize(
+    "film",
+    [*map(with_clock, (0.3, 1, 7)), with_waves, with_lamp],
+    ids=["slow", "clock", "fast", "waves", "lamp"],
+)
+def test_what_changes_in_place_is_no_object(film: Filming) -> None:
+    scene = scene_of(film)
+    assert scene is not None
+    for time in (1, 7, 20, 31, 44):
+        motion = scene.motion_in(film(time))
+        assert motion is not None
+        assert are_at([*corrected([], motion, is_short_clip=False).added], walkers(time))
+
+
+def test_the_co_teacher_leads_in_a_still_image() -> None:
+    seen, missed = walkers(0)
+    correction = relabelled([found(seen, 0.9), found(PAINT, 0.6)], [found(seen, 0.7), found(missed, 0.7)])
+    confidences = {Box(*map(round, instance.box)): instance.confidence for instance in correction.objects}
+    assert confidences[seen] == confidences[missed] == 1
+    assert confidences[PAINT] == IGNORED_CONFIDENCE
+
+
+def test_the_check_counts_missed_movers_and_objects_that_never_move(motion: FrameMotion) -> None:
+    seen, missed = walkers(20)
+    speck = Box(missed.left, missed.top, missed.left + WALKER_PX // 3, missed.top + WALKER_PX // 3)
+    counts = compare_with_motion([found(box, 0.9) for box in (seen, speck, PAINT)], motion)
+    assert counts == MotionCounts(movers=2, found_movers=1, objects=3, still_objects=1)
+    assert compare_with_motion([], motion) == MotionCounts(movers=2)
+
+
+@pytest.mark.parametrize(
+    ("confidence", "score", "is_kept"),
+    [(IGNORED_CONFIDENCE, 0.4, False), (IGNORED_CONFIDENCE, 0.66, True), (0.05, 0.4, False)],
+    ids=["paint", "resting animal", "background"],
+)
+def test_the_threshold_cuts_off_what_rests_only_if_it_scores_lower(
+    confidence: float, score: float, is_kept: bool
+) -> None:
+    sure = [found(box, 0.9) for box in walkers(0)]
+    detected = [*map(found, (*walkers(0), PAINT), (0.68, 0.6, score))]
+    image = ImageComparison.of_boxes((128, 160), boxes_of([]), boxes_of([]), detected)
+    rule = LabelRule(min_confidence=0.3, full_confidence=0.9)
+    threshold = threshold_without_examples([(image, [*sure, found(PAINT, confidence)])] * 3, rule)
+    assert threshold <= 0.6
+    assert (threshold <= score) == is_kept
+
+
+def test_doubtful_labels_do_not_raise_the_count() -> None:
+    labels = [found(walkers(0)[0], 0.9), found(PAINT, 0.4)]
+    detected = [*map(found, walkers(0), (0.7, 0.4))]
+    image = ImageComparison.of_boxes((128, 160), boxes_of([]), boxes_of([]), detected)
+    rule = LabelRule(min_confidence=0.3, full_confidence=0.9)
+    assert 0.4 < threshold_without_examples([(image, labels)], rule) < 0.7
