@@ -15,7 +15,7 @@ FLOW_FRAMES_PER_PLACE = 1.5
 STEPS = (
     "gwm: without model= or examples=, the command takes four steps. It computes the optical flow of some frames, "
     "trains a teacher on it, corrects the teacher's labels by what moves, and trains the detector on these. That takes "
-    "about half an hour on one CPU core. If it is interrupted, run it again."
+    "10 to 25 minutes on one CPU core. If it is interrupted, run it again."
 )
 
 
