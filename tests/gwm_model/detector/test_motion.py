@@ -64,11 +64,15 @@ def test_what_rests_through_a_short_clip_is_ignored(motion: FrameMotion) -> None
     assert resting.confidence == IGNORED_CONFIDENCE
 
 
-def test_a_mover_replaces_a_box_that_is_far_too_large(motion: FrameMotion) -> None:
-    left, top, right, bottom = walkers(20)[1]
-    loose = Box(left - 9, top - 9, right + 9, bottom + 9)
-    correction = corrected([found(loose, 0.9)], motion, is_short_clip=False)
-    assert are_at([*correction.added], walkers(20))
+def test_at_a_quiet_place_a_mover_replaces_a_box_that_is_far_too_large() -> None:
+    visitor = Box(100, 14, 112, 26)
+    loose = Box(88, 2, 124, 38)
+
+    def film(time: int) -> np.ndarray:
+        return cv2.circle(street(time), (106, 20), 5, (250, 250, 0), -1) if time == 20 else street(time)
+
+    correction = corrected([found(loose, 0.9)], motion_at(20, film), is_short_clip=False)
+    assert are_at([*correction.added], [visitor, *walkers(20)])
     assert are_at([*correction.removed], [loose])
 
 

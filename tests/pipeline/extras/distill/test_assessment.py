@@ -72,7 +72,9 @@ def assessed(folder: Path, monkeypatch: pytest.MonkeyPatch, failed: Sequence[str
         shards=[],
     )
     plan = SimpleNamespace(
-        config=DistillConfig(images="", output=""), work_url=lambda name: str(folder / name)
+        config=DistillConfig(images="", output=""),
+        uses_motion=False,
+        work_url=lambda name: str(folder / name),
     )
     teacher = SimpleNamespace(url=str(folder), segmenter=lambda _: SimpleNamespace(backbone=object()))
     stage = Assess(plan, teacher)
