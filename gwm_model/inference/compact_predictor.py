@@ -13,6 +13,7 @@ from jaxtyping import Bool, Float, Shaped
 from torch import Tensor
 from torch.nn import functional as F
 
+from gwm_model.config import MIN_CONFIDENCE
 from gwm_model.cores import on_device, survive_fork
 from gwm_model.detector.compact.boxes import NUM_MAPS, as_maps, levels_of
 from gwm_model.detector.compact.familiarity import judged_within_regions
@@ -21,9 +22,9 @@ from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.compact.network import STRIDE_PX, Cells, CompactNetwork
 from gwm_model.detector.compact.recipes import LIGHT
 from gwm_model.detector.compact.scale import MULTIPLE_PX, AreaResizer, BilinearResizer, Pyramid
-from gwm_model.detector.interface import DetectorOutput
-from gwm_model.detector.objects import Category
-from gwm_model.images import Downscaled, InputSize, as_pixels, batches_by_key
+from gwm_model.detector.interface import DecodingRequest, DetectorOutput
+from gwm_model.detector.objects import Category, Instance
+from gwm_model.images import Downscaled, Image, InputSize, as_pixels, batches_by_key
 from gwm_model.inference.predictor import Predictor
 from gwm_model.memory import in_halves
 from gwm_model.networks.precision import autocast
@@ -94,6 +95,11 @@ class CompactPredictor(Predictor):
         outputs = self.raw_objects(images)
         outputs = judged_within_regions(outputs, images, within, self.detector.scenes, self.raw_objects)
         return [DetectorOutput(raw, raw.classes, raw.is_unfamiliar) for raw in outputs]
+
+    def objects_in(self, image: Image, min_confidence: float = MIN_CONFIDENCE) -> list[Instance]:
+        """Returns the objects of one image of any size, without the rest of a prediction."""
+        (output,) = self.raw_objects([self.downscaler(image)])
+        return output.decode(DecodingRequest(size_px=image.shape[:2], min_confidence=min_confidence))
 
     def raw_objects(self, images: Sequence[Downscaled]) -> list[CompactOutput]:
         """Runs the network on images from `downscaler`. Raises FloatingPointError if its output is not finite."""

@@ -6,16 +6,15 @@ from typing import NamedTuple
 import numpy as np
 
 from gwm_model.detector.compact.labels import boxes_of
+from gwm_model.detector.motion.labels import CORRECTION
 from gwm_model.detector.motion.scene import FrameMotion
 from gwm_model.detector.objects import Instance
 from gwm_model.postprocessing.boxes import area, intersections, ious
 
 MIN_IOU = 0.3
 """A mover includes shadows and lacks what has the background's colour, so a loose match counts."""
-INSIDE_SHARE = 0.6
-"""A mover may be a part of an object, or a group of several. One box lies in another that holds this share of it."""
 MIN_GROUP_COVER = 0.3
-"""A group is found if its members cover this share of its box."""
+"""A mover that is a group of objects is found if its members cover this share of its box."""
 
 
 class MotionCounts(NamedTuple):
@@ -34,7 +33,9 @@ def compare_with_motion(found: Sequence[Instance], motion: FrameMotion) -> Motio
     shared = intersections(movers, boxes)
     is_still = np.array([motion.never_moves(each.box) or motion.rests(each) for each in found], bool)
     is_matched = (ious(movers, boxes) > MIN_IOU).any(1)
-    is_group = (shared * (shared > INSIDE_SHARE * area(boxes))).sum(1) > MIN_GROUP_COVER * area(movers)
-    is_part = (shared[:, ~is_still] > INSIDE_SHARE * area(movers)[:, None]).any(1)
+    is_group = (shared * (shared > CORRECTION.inside_share * area(boxes))).sum(1) > MIN_GROUP_COVER * area(
+        movers
+    )
+    is_part = (shared[:, ~is_still] > CORRECTION.inside_share * area(movers)[:, None]).any(1)
     is_found = is_matched | is_group | is_part
     return MotionCounts(len(movers), int(is_found.sum()), len(found), int(is_still.sum()))

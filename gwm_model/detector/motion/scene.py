@@ -40,7 +40,7 @@ class MoverSettings:
     max_moving_share: float = 0.4
     """If more of a frame differs from the background, its light or its view has changed."""
     quiet_levels: float = 20.0
-    """A place is quiet if it keeps within so many levels of the background, as no animal's bed does."""
+    """A place is quiet if it keeps within so many levels of the background in nine of ten reference frames."""
     min_clear_share: float = 0.25
     min_moving_share: float = 0.6
     """At a quiet place, a moving object reaches one of the two ratios in its share of pixels."""

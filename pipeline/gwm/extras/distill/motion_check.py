@@ -5,7 +5,6 @@ from itertools import chain
 from typing import Any
 
 from gwm.extras.distill.references import References
-from gwm_model.detector.interface import DecodingRequest
 from gwm_model.detector.motion.check import MotionCounts, compare_with_motion
 from gwm_model.detector.motion.scene import StaticScene
 from gwm_model.images import anchor_positions
@@ -49,8 +48,7 @@ def _counts(finder: CompactPredictor, video: References, num_frames: int) -> Ite
     ]
     for picture in (held_out[position] for position in anchor_positions(len(held_out), num_frames)):
         if motion := scene.motion_in(picture):
-            (output,) = finder.raw_objects([finder.downscaler(picture)])
-            yield compare_with_motion(output.decode(DecodingRequest(size_px=picture.shape[:2])), motion)
+            yield compare_with_motion(finder.objects_in(picture), motion)
 
 
 def motion_warning(summary: Mapping[str, Any]) -> str:

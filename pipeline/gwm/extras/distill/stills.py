@@ -25,11 +25,9 @@ from gwm_model.detector.calibration import calibrated_threshold
 from gwm_model.detector.compact.labels import LOWEST_LABEL_CONFIDENCE
 from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.compact.network import CompactNetwork
-from gwm_model.detector.interface import DecodingRequest
 from gwm_model.detector.metrics import ImageComparison
 from gwm_model.detector.motion.labels import relabelled
-from gwm_model.detector.objects import Instance
-from gwm_model.images import Image, anchor_positions
+from gwm_model.images import anchor_positions
 from gwm_model.inference.compact_predictor import CompactPredictor
 
 RESEMBLING_DISTANCE = 0.015
@@ -87,21 +85,17 @@ class RelabelStills(Stage[str, dict[str, CorrectedImage]]):
     def _compared(self, finder: CompactPredictor, name: str) -> ImageComparison:
         image = self._sample.image(name)
         boxes = np.array(self._sample.corrections[name].confident_boxes(), float).reshape(-1, 4)
-        return ImageComparison.of_boxes(image.shape[:2], boxes, np.zeros((0, 4)), _objects(finder, image))
+        found = finder.objects_in(image, LOWEST_LABEL_CONFIDENCE)
+        return ImageComparison.of_boxes(image.shape[:2], boxes, np.zeros((0, 4)), found)
 
     def work(self, unit: str) -> Iterator[dict[str, CorrectedImage]]:
         """Yields the new labels by the names of the images."""
         corrections = {}
         for row in (row for row in self._sample.rows(unit) if row.source in self._names):
-            found = _objects(self._finder, self._sample.image(row.source))
+            found = self._finder.objects_in(self._sample.image(row.source), LOWEST_LABEL_CONFIDENCE)
             correction = relabelled(self._sample.objects_of(row), found)
             corrections[row.source] = CorrectedImage.of(correction, row.size_px)
         yield corrections
-
-
-def _objects(finder: CompactPredictor, image: Image) -> list[Instance]:
-    (output,) = finder.raw_objects([finder.downscaler(image)])
-    return output.decode(DecodingRequest(size_px=image.shape[:2], min_confidence=LOWEST_LABEL_CONFIDENCE))
 
 
 def relabel_stills(
