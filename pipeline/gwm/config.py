@@ -502,8 +502,8 @@ class DistillConfig:
     device: Device = "auto"
     """Where the networks run: auto uses GPUs if there are any; cpu or cuda forces the choice."""
     max_frames: int = 64
-    """The most images and frames that the teacher labels. They are spread over the videos and folders. Without a
-    teacher, they only calibrate the detector."""
+    """The most images and frames that the teacher labels. They are spread over the videos and folders. With examples
+    whose objects need tiles, this default becomes 32. Without a teacher, they only calibrate the detector."""
     tiles: int | None = None
     """The teacher looks at N x N tiles of each image, as in gwm segment; by default as many as it was trained with."""
     num_steps: int = 0

@@ -40,6 +40,8 @@ TEACHER = "teacher"
 """The folder of the output with the teacher that was trained on the videos, or fitted to the examples."""
 FEW_OF_A_CLASS = 5
 """A class with fewer example objects is named in a warning."""
+TILED_SAMPLE_SIZE = 32
+"""The default of `max_frames` for a teacher that was fitted to examples and needs tiles."""
 WHAT_TEACHES = "give examples= with the boxes of three images, or model= with the output of gwm train"
 
 
@@ -92,6 +94,17 @@ class DistillPlan:
     def work_url(self, *parts: str) -> str:
         """Returns the URL of something that is needed only until the detector is finished."""
         return storage.join(self.config.output, WORK, *parts)
+
+    def sample_size(self, tiles: int) -> int:
+        """Returns how many images a teacher with these tiles labels at most.
+
+        Tiles multiply the cost of a label, and beside examples, the pseudo-labels of small objects add little.
+        """
+        max_frames = self.config.max_frames
+        is_default = max_frames == DistillConfig(images="", output="").max_frames
+        if is_default and tiles > 1 and self.config.examples is not None and self.recipe == LIGHT:
+            return TILED_SAMPLE_SIZE
+        return max_frames
 
     def fit_config(self) -> AdaptConfig:
         """Returns the config with which `gwm adapt` would fit the teacher to the examples."""

@@ -137,9 +137,9 @@ def obtain_teacher(run: Run, plan: DistillPlan, examples: BoxedExamples | None) 
 
 
 def copy_sample(
-    run: Run, plan: DistillPlan, examples: BoxedExamples | None, side_px: int = 0
+    run: Run, plan: DistillPlan, examples: BoxedExamples | None, side_px: int = 0, tiles: int = 1
 ) -> LabelledSample:
-    """Copies the examples and a sample of the inputs, which has no labels yet. A teacher may ask for a larger side."""
+    """Copies the examples and a sample of the inputs, without labels. `side_px` and `tiles` are any teacher's."""
     folder = plan.work_url(SAMPLE)
     by_name = {
         f"example-{index:03d}.jpg": image for index, image in enumerate(examples.images if examples else ())
@@ -150,7 +150,7 @@ def copy_sample(
         side_px = max(SIDE_PX, side_px, examples.longest_side_px() if examples else 0)
         for name, example in by_name.items():
             ownership.write_bytes(storage.join(folder, name), encode_image(as_pixels(example.image)))
-        titles, references = _copy_inputs(run, plan, side_px, examples)
+        titles, references = _copy_inputs(run, plan, plan.sample_size(tiles), side_px, examples)
         if plan.uses_motion:
             write_references(plan.work_url(REFERENCES), references)
         ownership.write_json(titles_url, titles)
@@ -170,7 +170,7 @@ def label_sample(
 ) -> LabelledSample:
     """Samples the inputs and lets the teacher label them. It labels the examples too, for their masks."""
     tiles = plan.config.tiles or teacher.default_tiles
-    sample = copy_sample(run, plan, examples, teacher.inputs.downscaled_side_px(tiles))
+    sample = copy_sample(run, plan, examples, teacher.inputs.downscaled_side_px(tiles), tiles)
     config = SegmentConfig(
         images=sample.folder,
         output=plan.work_url("labels"),
@@ -197,10 +197,10 @@ def label_sample(
 
 
 def _copy_inputs(
-    run: Run, plan: DistillPlan, side_px: int, examples: BoxedExamples | None
+    run: Run, plan: DistillPlan, size: int, side_px: int, examples: BoxedExamples | None
 ) -> tuple[dict[str, str], list[References]]:
     """Copies a sample of the inputs; returns their titles and reference frames. Raises GwmError if none can be read."""
-    config = plan.config
+    config = replace(plan.config, max_frames=size)
     labelled = examples.inputs if examples else []
     purpose = "for the teacher to label" if config.use_teacher else "to calibrate the detector on"
     inform(f"gwm: choosing up to {config.max_frames:,} images and frames {purpose}.")

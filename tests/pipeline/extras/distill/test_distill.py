@@ -22,8 +22,10 @@ import pytest
 import gwm
 from gwm.cli.main import main
 from gwm.common.torch_setup import keeping_torch_settings
+from gwm.config import DistillConfig
 from gwm.extras.demo.scenes import write_video
 from gwm.extras.distill import teacher, training
+from gwm.extras.distill.plan import plan_distillation
 from gwm.formats.checkpoints import CHECKPOINTS
 from gwm.io import storage
 from gwm.masks import inference
@@ -33,7 +35,7 @@ from gwm_model import save_segmenter
 from gwm_model.detector import examples
 from gwm_model.detector.compact import naming
 from gwm_model.detector.compact.network import CompactNetwork
-from gwm_model.detector.compact.recipes import LIGHT
+from gwm_model.detector.compact.recipes import LIGHT, RESNET
 from gwm_model.networks.segmenter import general_segmenter
 from tests.conftest import missing_download
 from tests.discs import Discs, discs_and_squares
@@ -307,6 +309,34 @@ def test_what_cannot_work_is_refused_with_its_cause(
     monkeypatch.setattr(teacher, "BACKGROUND_CONFIDENCE", 1.0)  # the teacher finds nothing
     assert run(*words.replace("OUT", f"{tmp_path}/out").split()) == 1
     assert sentence in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("options", "tiles", "wanted"),
+    [({}, 1, 64), ({}, 2, 32), ({"max_frames": 100}, 2, 100), ({"examples": None}, 2, 64)],
+)
+def test_only_the_default_sample_of_a_fitted_teacher_with_tiles_is_halved(
+    options: dict[str, Any], tiles: int, wanted: int, folder: Path, tmp_path: Path
+) -> None:
+    config = DistillConfig(images=f"{folder}/inputs", output=str(tmp_path), examples=f"{folder}/boxes.json")
+    assert plan_distillation(replace(config, **options)).sample_size(tiles) == wanted
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("dinov2_weights")
+def test_a_distillation_that_58b494cd_began_ends_with_a_resnet(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shutil.copytree(
+        Path(__file__).parents[3] / "released-58b494cd/distillation", tmp_path, dirs_exist_ok=True
+    )
+    for record in tmp_path.rglob("dataset.json"):
+        record.write_text(record.read_text().replace("/distillation", str(tmp_path)))
+    monkeypatch.setattr(examples, "FIT", replace(examples.FIT, num_composites=2, num_steps=2))
+    monkeypatch.setattr(examples, "load_sam", no_sam)
+    monkeypatch.chdir(tmp_path)
+    assert run("distill", "photos", "detector", "examples=boxes.json", "num_steps=2") == 0
+    assert gwm.load("detector").object_finder.detector.network.recipe == RESNET
 
 
 @pytest.mark.slow
