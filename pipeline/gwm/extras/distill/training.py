@@ -239,10 +239,16 @@ def train_detector(
         store_training_set(run, stage),
         [*sample.examples],
         left_out_examples(sample),
-        example_share=1 - (1 - SAMPLING.example_share) / _growth_by_examples(detector, sample),
+        example_share=example_share(detector, sample),
     )
     inform(f"gwm: training the detector for {counted(config.num_steps, 'step')}.")
     return _train(run, config, detector, data, run.logger)
+
+
+def example_share(detector: CompactDetector, sample: LabelledSample) -> float:
+    """Returns the share of the training crops that show examples. It grows with their area."""
+    least = SAMPLING.example_share_with_classes if detector.separates_classes else SAMPLING.example_share
+    return 1 - (1 - least) / _growth_by_examples(detector, sample)
 
 
 def _growth_by_examples(detector: CompactDetector, sample: LabelledSample) -> float:

@@ -34,8 +34,11 @@ from gwm.tracking.mlflow_models import _save
 from gwm_model import save_segmenter
 from gwm_model.detector import examples
 from gwm_model.detector.compact import naming
+from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.compact.network import CompactNetwork
-from gwm_model.detector.compact.recipes import LIGHT, RESNET
+from gwm_model.detector.compact.recipes import LIGHT, RESNET, Recipe
+from gwm_model.detector.compact.scale import Pyramid
+from gwm_model.detector.objects import Category
 from gwm_model.networks.segmenter import general_segmenter
 from tests.conftest import missing_download
 from tests.discs import Discs, discs_and_squares
@@ -320,6 +323,21 @@ def test_only_the_default_sample_of_a_fitted_teacher_with_tiles_is_halved(
 ) -> None:
     config = DistillConfig(images=f"{folder}/inputs", output=str(tmp_path), examples=f"{folder}/boxes.json")
     assert plan_distillation(replace(config, **options)).sample_size(tiles) == wanted
+
+
+@pytest.mark.parametrize(
+    ("recipe", "num_classes", "num_examples", "wanted"),
+    [(LIGHT, 0, 3, 0.5), (LIGHT, 0, 16, 0.75), (LIGHT, 2, 3, 0.75), (RESNET, 2, 16, 0.5)],
+)
+def test_classes_and_many_examples_give_a_light_network_more_crops_of_examples(
+    recipe: Recipe, num_classes: int, num_examples: int, wanted: float
+) -> None:
+    classes = tuple(Category(number, str(number)) for number in range(num_classes))
+    network = CompactNetwork(max(1, num_classes), recipe=recipe)
+    detector = CompactDetector(network=network, pyramid=Pyramid(side_px=500), classes=classes)
+    by_name = dict.fromkeys(map(str, range(num_examples)))
+    sample = teacher.LabelledSample(folder="", titles={}, examples=by_name, labels=None, shards=[])
+    assert training.example_share(detector, sample) == wanted
 
 
 @pytest.mark.slow
