@@ -24,6 +24,7 @@ SLOW_GROUPS = {
     "training": (
         *("pipeline/training/", "pipeline/commands/test_train.py", "pipeline/common/"),
         "pipeline/test_object_chain.py",
+        "pipeline/test_paper_on_cpu.py",
     ),
     "quality": ("gwm_model/", "pipeline/extras/evaluate/", "pipeline/test_one_inference_path.py"),
     "recordings": ("pipeline/extras/recordings/", "gwm_model/extras/cameras/", "gwm_model/extras/tracks/"),

@@ -47,6 +47,20 @@ SMOKE = {
 }
 """Words with which each command takes seconds: a random network, and four steps."""
 
+CPU_CONFIGS = {
+    "prepare": [],
+    "prepare_fbms": ["estimate_flow.gaps=[3,-3]"],
+    "train": [],
+    "train_joint": [],
+    "train_unet": ["segmenter.architecture=unet", "segmenter.height_px=128", "segmenter.width_px=224"],
+    "evaluate": ["anchor_frames=4"],
+    "evaluate_crf": ["anchor_frames=4", "refine.method=crf"],
+    "evaluate_images": ["protocol=label_free"],
+}
+"""For each published config, the options with which its command's config for CPUs takes its place."""
+CPU_FRAME_STRIDE = 6
+"""On a CPU, every n-th frame of DAVIS is scored."""
+
 Words = dict[str, list[str]]
 
 
@@ -61,6 +75,8 @@ class Study:
     data: Path
     output: Path
     words: Words
+    on_cpu: bool = False
+    """Whether the configs for CPUs replace the published ones."""
 
     def videos(self) -> list[str]:
         """The video sets below the data root."""
@@ -81,13 +97,32 @@ class Study:
         trained_on = JOINT if data_set in IMAGE_SETS else data_set
         name, differing = variant(row)
         model = self.output / "models" / name / trained_on
+        if trained_on == JOINT and len(self.videos()) == 1:  # the model of Table 1 has seen them all
+            (trained_on,) = self.videos()
+            model = self.output / "models" / "train" / trained_on
         scores = self.output / "scores" / f"{name}-{row['evaluate']}" / data_set
         if not (scores / DONE).exists():
             self.gwm("train", row["train"], model, f"flow={self.prepare(trained_on)}", *differing)
-            words = [f"data={self.data / data_set}", f"model={model}"]
+            words = [f"data={self.scored_frames(data_set)}", f"model={model}"]
+            if row["train"] == "train_unet":  # it has no DINO features of its own
+                words.append("merge.features=backbone")
             self.gwm("evaluate", row["evaluate"], scores, f"dataset={NAMES.get(data_set, 'images')}", *words)
         summary: dict[str, Any] = json.loads((scores / DONE).read_text())
         return summary
+
+    def scored_frames(self, data_set: str) -> Path:
+        """Returns the folder with the frames of a data set that are scored, and with their ground truth."""
+        if not self.on_cpu or data_set != "DAVIS2016":
+            return self.data / data_set
+        copy = self.output / "scored-frames" / data_set
+        thinned_copy(self.data / data_set, copy)
+        return copy
+
+    def config_arguments(self, command: str, config: str) -> list[str]:
+        """Returns the arguments that give a command a published config, or its replacement for CPUs."""
+        if self.on_cpu:
+            return ["--config", str(CONFIGURATIONS / f"{command}_cpu.yaml"), *CPU_CONFIGS[config]]
+        return ["--config", str(CONFIGURATIONS / f"{config}.yaml")]
 
     def prepare(self, data_set: str) -> Path:
         """The flow of a data set, or of all videos together."""
@@ -105,9 +140,8 @@ class Study:
         """Runs a command or continues it, unless it has finished."""
         if (output / DONE).exists():
             return
-        file = CONFIGURATIONS / f"{config}.yaml"
         given = [*words, f"output={output}", *self.words[command]]
-        call = [sys.executable, "-m", "gwm", command, "--config", str(file), *given]
+        call = [sys.executable, "-m", "gwm", command, *self.config_arguments(command, config), *given]
         print("gwm", *call[3:], file=sys.stderr, flush=True)
         done = subprocess.run(call, check=False, stderr=subprocess.PIPE, stdout=sys.stderr, text=True)
         if done.returncode not in (0, PARTLY):
@@ -124,6 +158,17 @@ def smoke_copy(data: Path, copy: Path) -> None:
             copy_first(data / name / folder / truth.name, copy / name / folder / truth.name)
     for name, folder in itertools.product(IMAGE_SETS, ("images", "masks")):
         copy_first(data / name / folder, copy / name / folder)
+
+
+def thinned_copy(davis: Path, copy: Path) -> None:
+    """Copies every n-th of the frames that the paper's protocol scores, and the three that it leaves out."""
+    for folder in ("JPEGImages/480p", "Annotations/480p"):
+        for sequence in subfolders(davis / folder):
+            files = sorted(sequence.glob("[0-9]*"))
+            target = copy / folder / sequence.name
+            target.mkdir(parents=True, exist_ok=True)
+            for file in (*files[:2], *files[2:-1:CPU_FRAME_STRIDE], *files[-1:]):
+                shutil.copyfile(file, target / file.name)
 
 
 def variant(row: dict[str, Any]) -> tuple[str, list[str]]:
@@ -155,6 +200,8 @@ def table_lines(study: Study, table: dict[str, Any]) -> Iterator[str]:
     yield "|---|" + "---|---|" * len(heads) + "---|"
     notes: list[str] = []
     for row in table["rows"]:
+        if study.on_cpu and not any(row["published"]):
+            continue
         ours = [our_figure(study, row, *column, notes) for column in columns]
         cells = [f"{figure(value)} | {mine}" for value, mine in zip(row["published"], ours, strict=True)]
         yield f"| {row['method']} | " + " | ".join(cells) + f" | {row.get('source', '—')} |"
@@ -192,7 +239,9 @@ def page_lines(study: Study, wanted: Sequence[int], *, smoke: bool) -> Iterator[
             "",
         )
     yield "Per cent. `—`: not published, not found in a source that could be checked, or not run."
-    yield "Ours: conf/paper, the last iterate; gwm_model/README.md has what differs from the paper."
+    yield "Ours: conf/paper, the last iterate; gwm_model/paper.md has what differs from the paper."
+    if study.on_cpu:
+        yield f"The configs are those for CPUs, and one in {CPU_FRAME_STRIDE} frames of DAVIS is scored."
     yield from (
         f"{command} also got: `{' '.join(words)}`." for command, words in study.words.items() if words
     )
@@ -217,14 +266,19 @@ def main() -> None:
     )
     parser.add_argument("--tables", type=int, nargs="+", choices=(1, 2, 3), default=[1, 2, 3])
     parser.add_argument("--smoke", action="store_true", help="a few frames and steps: proves that it runs")
+    parser.add_argument(
+        "--cpu", action="store_true", help="use conf/paper/*_cpu.yaml, and write into OUTPUT/cpu"
+    )
     asked = parser.parse_args()
     data, output = asked.data.resolve(), asked.output.resolve()
+    if asked.cpu:
+        output /= "cpu"
     words: Words = {command: [] for command in SMOKE}
     output.mkdir(parents=True, exist_ok=True)
     if asked.smoke:
         smoke_copy(data, output / "data")
         data, words = output / "data", SMOKE
-    study = Study(data=data, output=output, words=words)
+    study = Study(data=data, output=output, words=words, on_cpu=asked.cpu)
     page = "\n".join(page_lines(study, asked.tables, smoke=asked.smoke))
     (output / "tables.md").write_text(page)
     print(page)

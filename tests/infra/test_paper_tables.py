@@ -52,7 +52,26 @@ def test_every_row_has_its_files_and_a_figure_for_each_column() -> None:
 
 def test_every_file_is_a_row_or_extended_by_one() -> None:
     used = {name for row in RUN_HERE for name in (row["train"], row["evaluate"])}
-    assert {path.stem for path in PAPER.glob("*.yaml")} == used | {"prepare", "prepare_fbms"}
+    for_cpus = {"prepare_cpu", "train_cpu", "evaluate_cpu"}
+    assert {path.stem for path in PAPER.glob("*.yaml")} == used | {"prepare", "prepare_fbms"} | for_cpus
+
+
+def test_every_published_config_has_a_replacement_for_cpus_with_the_papers_method(tables, tmp_path) -> None:
+    study = tables.Study(data=tmp_path, output=tmp_path, words={}, on_cpu=True)
+    assert tables.CPU_CONFIGS.keys() == {path.stem.removesuffix("_cpu") for path in PAPER.glob("*.yaml")}
+    for name in {row["train"] for row in RUN_HERE}:
+        _, file, *words = study.config_arguments("train", name)
+        config = load_config(TrainConfig, file, ["flow=f", "output=o", *words])
+        assert config.segmenter.architecture == ("unet" if name == "train_unet" else "maskformer")
+        assert (config.segmenter.num_masks, config.objective.motion) == (4, "quadratic")
+        assert config.objective.appearance_weight == config.objective.self_training_weight == 0
+
+
+def test_a_cpu_scores_every_sixth_frame_between_those_that_the_protocol_drops(tables, tmp_path) -> None:
+    study = tables.Study(data=data_root(tmp_path / "data"), output=tmp_path, words={}, on_cpu=True)
+    for folder in ("JPEGImages", "Annotations"):
+        files = (study.scored_frames("DAVIS2016") / folder / "480p/dog").iterdir()
+        assert sorted(int(file.stem) for file in files) == [0, 1, 2, 8, 9]
 
 
 def test_rows_of_table_2_differ_from_table_1_by_what_their_name_says(tables) -> None:

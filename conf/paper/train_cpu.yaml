@@ -1,0 +1,25 @@
+# The paper's method on a CPU, second command: MaskFormer on frozen DINOv2-S, with four regions and the motion loss alone.
+#   gwm train flow model --config conf/paper/train_cpu.yaml
+# gwm_model/paper.md has the scores, and the reason for each difference from train.yaml.
+segmenter:
+  architecture: maskformer
+  num_masks: 4
+  # A wider head, or a longer training, learns rings around the object from the flow's blurred edges.
+  hidden_channels: 16
+  decoder_layers: 1
+objective:
+  motion: quadratic
+  # With squared residuals, a ring with the mean of both motions halves the loss wherever the outline is uncertain.
+  residual: root
+  appearance_weight: 0
+  self_training_weight: 0
+  # Every second pixel of the flow: averaging would blur its edges further.
+  height_px: 120
+  width_px: 214
+  flow_resize: nearest
+optimizer:
+  learning_rate: 3e-3
+  warmup_steps: 30
+num_steps: 400
+batch_size: 4
+instance_steps: 0

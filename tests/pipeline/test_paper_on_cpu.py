@@ -1,0 +1,33 @@
+"""The paper's configs for CPUs lead from rendered videos to merged masks of their objects."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from gwm.cli.main import main
+from gwm.extras.demo.scenes import render_scene, write_davis_layout
+
+PAPER = Path(__file__).parents[2] / "conf" / "paper"
+
+
+def run(command: str, *words: str) -> None:
+    assert main([command, *words, "--config", str(PAPER / f"{command}_cpu.yaml"), "tracking.uri=none"]) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("without_ray", "dinov2_weights")
+def test_the_merged_regions_are_the_objects(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    scenes = {
+        f"scene-{seed}": render_scene(seed, num_frames=6, num_objects=1, fish=True) for seed in range(3)
+    }
+    write_davis_layout(tmp_path / "davis", scenes)
+    run("prepare", "davis/JPEGImages/480p", "flow", "frames=true", "estimate_flow.estimator=dis")
+    run("train", "flow", "model", "num_steps=120")
+    run("evaluate", "model", "davis", "output=scores")
+
+    protocols = json.loads(Path("scores/summary.json").read_text())["protocols"]
+    j = {name: scores["j_mean"] for name, scores in protocols.items()}
+    assert min(j["paper"], j["label_free"]) > 0.65
+    assert j["oracle"] - j["paper"] < 0.1
