@@ -65,13 +65,19 @@ def corrected(of_teacher: Sequence[Instance], motion: FrameMotion, *, is_short_c
 def relabelled(of_teacher: Sequence[Instance], of_co_teacher: Sequence[Instance]) -> Correction:
     """Lets a calibrated network that has learned from corrected frames take the place of motion, in a still image.
 
-    What only the teacher is confident of, and what the co-teacher doubts, is ignored.
+    What only the teacher is confident of, and what the co-teacher doubts, is ignored. So is what the co-teacher finds
+    where the teacher sees nothing: it may be a look-alike in the scenery, and would be taught in every still.
     """
     confident, doubtful = split_at(of_co_teacher, MIN_CONFIDENCE)
     confirmed, unconfirmed, unmatched = _match(
         of_teacher, [Mover(each, passes_by=True) for each in confident]
     )
-    added = [replace(mover.instance, confidence=_as_label(mover.instance)) for mover in unmatched]
+    added = []
+    for instance, _ in unmatched:
+        if intersections(boxes_of([instance]), boxes_of(of_teacher)).any():
+            added.append(replace(instance, confidence=_as_label(instance)))
+        else:
+            doubtful.append(instance)
     removed, _ = split_at(unconfirmed, MIN_CONFIDENCE)
     return Correction([*confirmed, *added, *map(_ignored, [*removed, *doubtful])], added, removed)
 

@@ -142,10 +142,19 @@ def test_what_changes_in_place_is_no_object(film: Filming) -> None:
 
 def test_the_co_teacher_leads_in_a_still_image() -> None:
     seen, missed = walkers(0)
-    correction = relabelled([found(seen, 0.9), found(PAINT, 0.6)], [found(seen, 0.7), found(missed, 0.7)])
+    part = Box(missed.left, missed.top, missed.left + WALKER_PX // 3, missed.bottom)
+    of_teacher = [found(seen, 0.9), found(PAINT, 0.6), found(part, 0.2)]
+    correction = relabelled(of_teacher, [found(seen, 0.7), found(missed, 0.7)])
     confidences = {Box(*map(round, instance.box)): instance.confidence for instance in correction.objects}
     assert confidences[seen] == confidences[missed] == 1
     assert confidences[PAINT] == IGNORED_CONFIDENCE
+
+
+@pytest.mark.parametrize("of_teacher", [[], walkers(0)])
+def test_what_only_the_co_teacher_sees_in_a_still_is_ignored(of_teacher: list[Box]) -> None:
+    correction = relabelled([found(box, 0.9) for box in of_teacher], [found(PAINT, 0.9)])
+    assert not correction.added
+    assert [each.confidence for each in correction.objects if each.box == PAINT] == [IGNORED_CONFIDENCE]
 
 
 def test_the_check_counts_missed_movers_and_objects_that_never_move(motion: FrameMotion) -> None:
