@@ -1,5 +1,6 @@
 """The method's configs: frozen dataclasses, importable without torch so that a command line can read them at once."""
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from importlib.util import find_spec
@@ -180,9 +181,18 @@ class ObjectiveConfig:
     width_px: int | None = None
     flow_resize: Literal["smooth", "nearest"] = "smooth"
     """How flow is resized for the loss: antialiased, or one pixel of each cell (paper's code: OpenCV's nearest)."""
+    max_frame_loss: float | None = None
+    """The value at which a frame's motion loss levels off (paper: none).
+
+    Frames whose flow no regions explain, as on water or with much parallax, then hardly train the network.
+    """
 
     def __post_init__(self) -> None:
         require(self.flow_clip_px > 0, f"flow_clip_px must be positive, not {self.flow_clip_px}")
+        require(
+            self.max_frame_loss is None or 0 < self.max_frame_loss < math.inf,
+            f"max_frame_loss must be positive and finite, not {self.max_frame_loss}",
+        )
         at_least(0, motion_weight=self.motion_weight)
         at_least(0, appearance_weight=self.appearance_weight, self_training_weight=self.self_training_weight)
         at_least(1, height_px=self.height_px, width_px=self.width_px)

@@ -7,15 +7,23 @@ segmenter:
   # A wider head, or a longer training, learns rings around the object from the flow's blurred edges.
   hidden_channels: 16
   decoder_layers: 1
+  # The published code's features. Keys transfer better than tokens from one video to the next.
+  backbone:
+    features: keys
+    blocks: [5, 7, 9, 11]
 objective:
   motion: quadratic
   # With squared residuals, a ring with the mean of both motions halves the loss wherever the outline is uncertain.
   residual: root
+  # Without this, water and near scenery join the object's region, because they leave the most flow to explain.
+  max_frame_loss: 0.07
+  # All regions start alike, where the gradient would be smaller than Adam's epsilon, and training could stall.
+  motion_weight: 1000
   appearance_weight: 0
   self_training_weight: 0
   # Every second pixel of the flow: averaging would blur its edges further.
-  height_px: 120
-  width_px: 214
+  height_px: 180
+  width_px: 320
   flow_resize: nearest
 optimizer:
   learning_rate: 3e-3

@@ -10,6 +10,7 @@ m_k^2 (its design matrix and its target are both multiplied by m_k). Here the gr
 Both agree for one-hot masks. Neither needs a buffer larger than [B, K, 2, H, W].
 """
 
+from functools import partial
 from typing import Any, Literal
 
 import torch
@@ -138,5 +139,14 @@ def training_loss(
     flow = flow.clamp(-config.flow_clip_px, config.flow_clip_px)
     if config.flow_normalization == "relative":
         flow = normalize_flow(flow)
-    loss = motion_loss(masks, flow, motion=config.motion, objective=config.kind, residual=config.residual)
-    return config.motion_weight * loss
+    loss_of = partial(motion_loss, motion=config.motion, objective=config.kind, residual=config.residual)
+    if config.max_frame_loss is None:
+        return config.motion_weight * loss_of(masks, flow)
+    frames = zip(torch.split(masks, 1), torch.split(flow, 1), strict=True)
+    frame_losses = torch.stack([loss_of(*frame) for frame in frames])
+    return config.motion_weight * saturated(frame_losses, config.max_frame_loss).mean()
+
+
+def saturated(losses: Float[Tensor, " B"], limit: float) -> Float[Tensor, " B"]:
+    """Returns losses that level off smoothly at `limit`, as in Welsch's robust loss."""
+    return -limit * torch.expm1(-losses / limit)

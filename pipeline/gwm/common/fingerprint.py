@@ -73,6 +73,7 @@ ADDED: Mapping[str, Scalar] = {
     "int8_features": False,
     "use_teacher": True,
     "keep_empty": False,
+    "objective.max_frame_loss": None,
     "merge.drop_full_masks": True,
     "refine.remove_bars": True,
     **{f"refine.{step}": None for step in get_args(RefineStep)},

@@ -150,3 +150,33 @@ def test_masks_meet_a_finer_flow_enlarged_between_pixel_centres() -> None:
     fine = F.interpolate(masks, (60, 90), mode="bilinear", align_corners=False)
     expected = 0.03 * motion_loss(fine, flow.clamp(-20, 20), objective="composite")
     torch.testing.assert_close(training_loss(masks, flow, config), expected)
+
+
+def gradient_norms(masks: torch.Tensor, flow: torch.Tensor, config: ObjectiveConfig) -> torch.Tensor:
+    masks = masks.clone().requires_grad_()
+    training_loss(masks, flow, config).backward()
+    return masks.grad.flatten(1).norm(dim=1)
+
+
+def test_a_frame_that_no_regions_explain_hardly_trains_beyond_the_highest_frame_loss() -> None:
+    square = F.pad(torch.ones(8, 8), (16, 16, 8, 8))
+    masks = torch.stack([1 - square, square]).expand(2, -1, -1, -1)
+    waves = torch.randn(2, 24, 40, generator=torch.Generator().manual_seed(0))
+    flow = 5 * torch.stack([square.expand(2, -1, -1), waves])
+    plain = gradient_norms(masks, flow, ObjectiveConfig())
+    of_square, of_waves = gradient_norms(masks, flow, ObjectiveConfig(max_frame_loss=0.1)) / plain
+    assert of_square == pytest.approx(1, abs=0.01)
+    assert of_waves < 0.01
+
+
+def test_the_saturated_loss_does_not_depend_on_how_workers_divide_a_batch() -> None:
+    masks, flow = random_case(batch=4)
+    config = ObjectiveConfig(max_frame_loss=0.5)
+    halves = [training_loss(*half, config) for half in zip(masks.chunk(2), flow.chunk(2), strict=True)]
+    torch.testing.assert_close(training_loss(masks, flow, config), sum(halves) / 2)
+
+
+@pytest.mark.parametrize("limit", [0.0, -1.0, float("inf"), float("nan")])
+def test_the_highest_frame_loss_is_positive_and_finite(limit: float) -> None:
+    with pytest.raises(ValueError, match="max_frame_loss"):
+        ObjectiveConfig(max_frame_loss=limit)
