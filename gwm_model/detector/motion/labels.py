@@ -39,8 +39,8 @@ class Correction(NamedTuple):
 def corrected(of_teacher: Sequence[Instance], motion: FrameMotion, *, is_short_clip: bool) -> Correction:
     """Confirms the teacher's objects that move, removes those that do not, and adds the movers that it has missed.
 
-    What never moves in a long video becomes background, and so does what rests and is doubted by the teacher. Anything
-    else that rests may be an object, and is ignored.
+    Whatever rests in a short clip may be an object, and is ignored. In a long video it becomes background, if it never
+    moves or if the teacher doubts it.
     """
     confirmed, unconfirmed, unmatched = _match(of_teacher, motion.movers)
     standing: list[Instance] = []
@@ -52,7 +52,7 @@ def corrected(of_teacher: Sequence[Instance], motion: FrameMotion, *, is_short_c
             standing.append(instance)
             continue
         removed.append(instance)
-        if instance.confidence >= MIN_CONFIDENCE and (is_short_clip or not never_moves):
+        if is_short_clip or (instance.confidence >= MIN_CONFIDENCE and not never_moves):
             resting.append(instance)
     added = [
         replace(mover.instance, confidence=_as_label(mover.instance))
@@ -72,9 +72,10 @@ def relabelled(of_teacher: Sequence[Instance], of_co_teacher: Sequence[Instance]
     confirmed, unconfirmed, unmatched = _match(
         of_teacher, [Mover(each, passes_by=True) for each in confident]
     )
+    teachers_boxes = boxes_of(of_teacher)
     added = []
     for instance, _ in unmatched:
-        if intersections(boxes_of([instance]), boxes_of(of_teacher)).any():
+        if intersections(boxes_of([instance]), teachers_boxes).any():
             added.append(replace(instance, confidence=_as_label(instance)))
         else:
             doubtful.append(instance)

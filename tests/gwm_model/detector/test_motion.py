@@ -58,8 +58,9 @@ def test_movers_are_added_or_confirmed_and_paint_becomes_background(motion: Fram
     assert are_at([*correction.removed], [PAINT])
 
 
-def test_what_rests_through_a_short_clip_is_ignored(motion: FrameMotion) -> None:
-    correction = corrected([found(PAINT, 0.9)], motion, is_short_clip=True)
+@pytest.mark.parametrize("confidence", [0.9, 0.25, 0.1])
+def test_what_rests_through_a_short_clip_is_ignored(motion: FrameMotion, confidence: float) -> None:
+    correction = corrected([found(PAINT, confidence)], motion, is_short_clip=True)
     (resting,) = (instance for instance in correction.objects if instance.box == PAINT)
     assert resting.confidence == IGNORED_CONFIDENCE
 

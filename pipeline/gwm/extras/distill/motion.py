@@ -19,7 +19,7 @@ from gwm_model.detector.motion.labels import corrected
 from gwm_model.detector.motion.scene import StaticScene
 
 SHORT_CLIP_S = 30
-"""An object may rest for all of a shorter video, so nothing that the teacher is confident of becomes background."""
+"""An object may rest for all of a shorter video, so none of the teacher's objects becomes background there."""
 
 
 class WatchedVideo(NamedTuple):
