@@ -96,5 +96,9 @@ def are_few(sources: Iterable[Source]) -> bool:
 
 def _are_few_but_for_videos(sources: Iterable[Source]) -> bool:
     first = [*islice(sources, FEW_PHOTOGRAPHS + 1)]
-    others = (each for each in first if each.kind != "video" or not storage.is_local(each.url))
+    others = (each for each in first if not _is_local_video(each))
     return len(first) <= FEW_PHOTOGRAPHS and are_few(others)
+
+
+def _is_local_video(source: Source) -> bool:
+    return source.kind in ("video", "frames") and storage.is_local(source.url)

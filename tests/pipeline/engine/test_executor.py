@@ -418,6 +418,7 @@ def test_a_little_work_needs_no_ray_and_a_running_one_is_used(
         True,
         True,
     ]
+    assert not uses_ray(Workload.of([replace(long[0], kind="frames")]), here)
     for name, value in (("joblib.cpu_count", 3), ("gwm.engine.workload.has_driver", True)):
         with monkeypatch.context() as other_machine:
             other_machine.setattr(name, lambda value=value: value)
