@@ -8,6 +8,7 @@ from typing import Any, Literal, get_args
 
 Motion = Literal["constant", "affine", "quadratic"]
 Objective = Literal["expected", "composite"]
+Residual = Literal["squared", "root", "log"]
 MergeMethod = Literal["exact", "scikit_learn"]
 Precision = Literal["auto", "float32", "bfloat16"]
 """A network's numeric precision: `auto` is bfloat16 on GPUs that have it and on CPUs with AMX, else float32."""
@@ -157,8 +158,11 @@ class ObjectiveConfig:
     """Flow components are clipped to plus or minus this, in pixels of the stored size (paper's code: 20 at 480x854)."""
     flow_normalization: Literal["none", "relative"] = "relative"
     """`relative` divides a frame's flow by the root mean square that one global motion leaves unexplained."""
-    residual: Literal["squared", "root"] = "squared"
-    """`squared` is Eq. 3; `root`, its robust square root, is for flow with gross errors, as that of `dis`."""
+    residual: Residual = "squared"
+    """`squared` is Eq. 3; `root`, its robust square root, is for flow with gross errors, as that of `dis`.
+
+    `log`, the Cauchy loss, keeps MaskFormer's spare regions from becoming rings around the object.
+    """
     appearance_weight: float = 0.05
     """Weight of the regions' normalised cut over the backbone's features (paper: 0); for MaskFormer alone.
 
@@ -188,6 +192,7 @@ class ObjectiveConfig:
     """
 
     def __post_init__(self) -> None:
+        require(self.residual != "log" or self.kind == "expected", "residual=log needs kind=expected")
         require(self.flow_clip_px > 0, f"flow_clip_px must be positive, not {self.flow_clip_px}")
         require(
             self.max_frame_loss is None or 0 < self.max_frame_loss < math.inf,

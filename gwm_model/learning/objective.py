@@ -11,7 +11,7 @@ Both agree for one-hot masks. Neither needs a buffer larger than [B, K, 2, H, W]
 """
 
 from functools import partial
-from typing import Any, Literal
+from typing import Any, get_args
 
 import torch
 from jaxtyping import Float
@@ -19,7 +19,7 @@ from torch import Tensor
 from torch.autograd.function import once_differentiable
 from torch.nn import functional
 
-from gwm_model.config import Motion, Objective, ObjectiveConfig
+from gwm_model.config import Motion, Objective, ObjectiveConfig, Residual
 from gwm_model.flow.motion import (
     Basis,
     as_float,
@@ -29,9 +29,10 @@ from gwm_model.flow.motion import (
     reconstruct_flow,
 )
 
-Residual = Literal["squared", "root"]
 SOFTENING = 0.1
 """The softening constant of the `root` residual, in units of the given flow; smaller residuals act as squared."""
+LOG_SCALE = 0.5
+"""The same for the `log` residual."""
 
 
 def motion_loss(
@@ -49,8 +50,9 @@ def motion_loss(
         flow: observed flow, px; no gradient is computed for it.
         motion: the model fitted to each region.
         objective: `expected` (Eq. 3 and 4) or `composite` (the published code).
-        residual: `squared`, or `root`, sqrt(|F - f|^2 + 0.1^2), which outliers do not rule. The fit stays
-            least squares; for `expected` its parameters then count as constants.
+        residual: `squared`, or one of two that outliers do not rule: `root`, sqrt(|F - f|^2 + 0.1^2), and for
+            `expected` alone `log`, 0.5^2 log(1 + |F - f|^2 / 0.5^2). The fit stays least squares; for `expected` its
+            parameters then count as constants.
 
     Raises:
         ValueError: unknown names, or shapes that do not match.
@@ -59,12 +61,15 @@ def motion_loss(
         raise ValueError(
             f"masks [B,K,H,W] and flow [B,2,H,W] do not match: {list(masks.shape)} and {list(flow.shape)}."
         )
-    if objective not in ("expected", "composite") or residual not in ("squared", "root"):
+    is_known = objective in get_args(Objective) and residual in get_args(Residual)
+    if not is_known or (objective, residual) == ("composite", "log"):
         raise ValueError(f"No such objective: {objective!r} with residual {residual!r}.")
     with torch.autocast(masks.device.type, enabled=False):
         masks = as_float(masks)
         flow = as_float(flow.detach()).to(masks.dtype)
         basis = motion_basis(motion, *flow.shape[2:], flow.device, flow.dtype)
+        if residual == "log":
+            return expected_log_residual(masks.flatten(2), flow.flatten(2), basis)
         mean_residual = expected_residual if objective == "expected" else CompositeResidual.apply
         loss: Tensor = mean_residual(masks.flatten(2), flow.flatten(2), basis, residual == "root")
         return loss
@@ -74,18 +79,36 @@ def expected_residual(
     masks: Float[Tensor, "B K P"], flow: Float[Tensor, "B 2 P"], basis: Basis, root: bool
 ) -> Float[Tensor, ""]:
     """Returns the mean over pixels of sum_k m_k rho(|F - f_k|^2), f_k fitted with weights m_k."""
-    with torch.no_grad():
-        parameters, _ = fit_parameters(masks, flow, basis)
-        # The residual is computed at each pixel. As a difference of the fit's sums it would cancel in float32.
-        energy = torch.empty_like(masks)
-        for k in range(masks.shape[1]):  # region by region, so that the buffers stay in the processor's cache
-            difference = reconstruct_flow(parameters[:, k : k + 1], basis)[:, 0].sub_(flow)
-            torch.mul(difference[:, 0], difference[:, 0], out=energy[:, k])
-            energy[:, k].addcmul_(difference[:, 1], difference[:, 1])
-        if root:
-            energy.add_(SOFTENING**2).sqrt_()
-        energy.mul_(1.0 / flow.numel())
-    return torch.dot(masks.flatten(), energy.flatten())
+    energy = _squared_residuals(masks, flow, basis)
+    if root:
+        energy.add_(SOFTENING**2).sqrt_()
+    return torch.dot(masks.flatten(), energy.mul_(1.0 / flow.numel()).flatten())
+
+
+def expected_log_residual(
+    masks: Float[Tensor, "B K P"], flow: Float[Tensor, "B 2 P"], basis: Basis
+) -> Float[Tensor, ""]:
+    """Returns the same mean with the Cauchy loss as rho.
+
+    Where it is uncertain to which of two motions a pixel belongs, this makes either of them cheaper than their mean. So
+    spare regions take parts of the object, and not a ring along its outline.
+    """
+    energy = _squared_residuals(masks, flow, basis).div_(LOG_SCALE**2).log1p_()
+    return torch.dot(masks.flatten(), energy.mul_(LOG_SCALE**2 / flow.numel()).flatten())
+
+
+@torch.no_grad()
+def _squared_residuals(
+    masks: Float[Tensor, "B K P"], flow: Float[Tensor, "B 2 P"], basis: Basis
+) -> Float[Tensor, "B K P"]:
+    """Returns |F - f_k|^2 at each pixel. As a difference of the fit's sums, it would cancel in float32."""
+    parameters, _ = fit_parameters(masks, flow, basis)
+    energy = torch.empty_like(masks)
+    for k in range(masks.shape[1]):  # region by region, so that the buffers stay in the processor's cache
+        difference = reconstruct_flow(parameters[:, k : k + 1], basis)[:, 0].sub_(flow)
+        torch.mul(difference[:, 0], difference[:, 0], out=energy[:, k])
+        energy[:, k].addcmul_(difference[:, 1], difference[:, 1])
+    return energy
 
 
 class CompositeResidual(torch.autograd.Function):

@@ -1,3 +1,5 @@
+import math
+
 import pytest
 import torch
 from torch.nn import functional as F
@@ -180,3 +182,32 @@ def test_the_saturated_loss_does_not_depend_on_how_workers_divide_a_batch() -> N
 def test_the_highest_frame_loss_is_positive_and_finite(limit: float) -> None:
     with pytest.raises(ValueError, match="max_frame_loss"):
         ObjectiveConfig(max_frame_loss=limit)
+
+
+@pytest.mark.parametrize(("residual", "has_ring"), [("squared", True), ("root", True), ("log", False)])
+def test_only_the_log_residual_gains_nothing_by_a_ring_along_an_uncertain_outline(
+    residual: str, has_ring: bool
+) -> None:
+    """Each pixel of the middle band moves with either side, and no mask can know with which."""
+    band = torch.arange(30).expand(20, -1) // 10
+    is_odd_row = torch.arange(20)[:, None] % 2 == 1
+    moves = (band == 2) | ((band == 1) & is_odd_row)
+    flow = 3 * torch.stack([moves, ~moves])[None].float()
+    masks = F.one_hot(band, 3).movedim(-1, 0)[None].float().requires_grad_()
+    motion_loss(masks, flow, motion="constant", residual=residual).backward()
+    of_left, of_ring, of_right = masks.grad[0][:, band == 1].sum(1)
+    assert (of_ring < min(of_left, of_right)) == has_ring
+
+
+def test_the_log_residual_is_the_cauchy_loss() -> None:
+    flow = torch.zeros(1, 2, 2, 4)
+    flow[0, 0] = torch.tensor([[0.6], [-0.6]])
+    loss = motion_loss(torch.ones(1, 1, 2, 4), flow, motion="constant", residual="log")
+    assert loss.item() == pytest.approx(0.5**2 * math.log(1 + 0.6**2 / 0.5**2) / 2)
+
+
+def test_the_composite_loss_has_no_log_residual() -> None:
+    with pytest.raises(ValueError, match="residual=log needs kind=expected"):
+        ObjectiveConfig(kind="composite", residual="log")
+    with pytest.raises(ValueError, match="No such objective"):
+        motion_loss(*random_case(), objective="composite", residual="log")
