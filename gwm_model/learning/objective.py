@@ -32,7 +32,7 @@ from gwm_model.flow.motion import (
 SOFTENING = 0.1
 """The softening constant of the `root` residual, in units of the given flow; smaller residuals act as squared."""
 LOG_SCALE = 0.5
-"""The same for the `log` residual."""
+"""The scale of the `log` residual, in units of the given flow; smaller residuals act as squared."""
 
 
 def motion_loss(
