@@ -8,7 +8,7 @@ from jaxtyping import Bool, Float
 from torch import Tensor
 from torch.nn import functional as F
 
-from gwm_model.flow.motion import fit_motion, normalize_flow
+from gwm_model.flow.motion import NOISE_PX, fit_motion, normalize_flow
 from gwm_model.learning.pseudo_labels import NO_LABEL, SURE
 from gwm_model.postprocessing.components import iou
 
@@ -35,6 +35,14 @@ def motion_agreement(
             return None
         measures.append(iou(mask, moving, both_empty=0))
     return min((each for each in measures if each is not None), default=None)
+
+
+def is_label_reliable(flow: Float[Tensor, "G 2 H W"], *, has_prior: bool) -> bool:
+    """Returns whether a frame's pseudo-label is reliable enough to judge a mask.
+
+    Without the built-in model's logits as a prior, the labeller takes scenery for objects once the camera moves.
+    """
+    return has_prior or bool(flow.norm(dim=1).median() <= NOISE_PX)
 
 
 def outline_agreement(mask: Bool[Tensor, "h w"], flow: Float[Tensor, "G 2 H W"]) -> float | None:

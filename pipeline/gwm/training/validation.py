@@ -14,7 +14,7 @@ from gwm.training.batches import BatchLoader
 from gwm_model.cores import in_lists
 from gwm_model.images import anchor_positions
 from gwm_model.inference.object_finder import ObjectFinder
-from gwm_model.learning.motion_agreement import motion_agreement
+from gwm_model.learning.motion_agreement import is_label_reliable, motion_agreement
 from gwm_model.learning.training import TrainBatch
 from gwm_model.networks.segmenter import Segmenter
 
@@ -62,13 +62,15 @@ class Validation:
 
     def _scores(self, masks: Tensor, rows: Sequence[int]) -> list[float]:
         """Returns the motion agreement of each of one video's frames, skipping frames in which nothing moves."""
+        has_prior = self.loader.general_probe is not None
         scores = []
         for mask, row in zip(masks, rows, strict=True):
             batch, place = self._batches[row // BATCH_FRAMES], row % BATCH_FRAMES
-            label = (
-                None if batch.pseudo_labels is None else batch.pseudo_labels[place].to(mask.device).float()
-            )
-            scores.append(motion_agreement(mask, batch.flow[place].to(mask.device).float(), label))
+            flow = batch.flow[place].to(mask.device).float()
+            label = None
+            if batch.pseudo_labels is not None and is_label_reliable(flow, has_prior=has_prior):
+                label = batch.pseudo_labels[place].to(mask.device).float()
+            scores.append(motion_agreement(mask, flow, label))
         return [score for score in scores if score is not None]
 
 

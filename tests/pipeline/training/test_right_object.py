@@ -14,6 +14,7 @@ from gwm.cli.final_summary import result_lines
 from gwm.cli.main import main
 from gwm.extras.demo.scenes import render_scene, write_video
 from gwm.formats.comparison import read_comparison
+from gwm.formats.validation import Checks
 from gwm.report.training import no_gain_warning
 from gwm.training.validation import summarised
 from gwm_model import ObjectFinder, load_object_finder, load_segmenter, read_image
@@ -105,6 +106,27 @@ def test_masks_that_disagree_with_the_motion_are_reported_everywhere(run: Run, t
         report = Path(output, "report.html").read_text()
         assert "The masks disagree with the motion" in report
         assert "<hall>" not in report
+
+
+def test_masks_of_a_moving_camera_are_not_judged_by_pseudo_labels_that_lack_the_built_in_model(
+    run: Run, tiny_model: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The labeller then takes parallax for objects, so that good masks would be reported as wrong."""
+    labels = []
+
+    def agreement(mask: torch.Tensor, flow: torch.Tensor, label: torch.Tensor | None) -> float:
+        labels.append(label)
+        return 1.0
+
+    monkeypatch.setattr("gwm.training.validation.motion_agreement", agreement)
+    frames, _ = fixed_camera()
+    panning = np.stack([np.roll(frame, 3 * time, axis=1) for time, frame in enumerate(frames)])
+    write_video("videos/pan.mp4", panning)
+    run("adapt", "videos", "model", f"model={tiny_model}", "estimator=dis", "num_steps=1")
+    assert set(labels) == {None}
+    summary = run("segment", "videos", "masks", "model=model", "write_files=false", "refine.method=none")
+    assert "warning" not in summary
+    assert Checks.read("masks").unscored == {"pan.mp4": False}
 
 
 def test_a_video_in_which_nothing_moves_is_reported(run: Run, tiny_model: str) -> None:
