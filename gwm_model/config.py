@@ -161,7 +161,7 @@ class ObjectiveConfig:
     residual: Residual = "squared"
     """`squared` is Eq. 3; `root`, its robust square root, is for flow with gross errors, as that of `dis`.
 
-    `log`, the Cauchy loss, keeps MaskFormer's spare regions from becoming rings around the object.
+    `log`, the Cauchy loss, keeps MaskFormer's spare regions from becoming wide rings around the object.
     """
     appearance_weight: float = 0.05
     """Weight of the regions' normalised cut over the backbone's features (paper: 0); for MaskFormer alone.
@@ -188,7 +188,8 @@ class ObjectiveConfig:
     max_frame_loss: float | None = None
     """The value at which a frame's motion loss levels off (paper: none).
 
-    Frames whose flow no regions explain, as on water or with much parallax, then hardly train the network.
+    Frames whose flow no regions explain, as on water or with much parallax, then hardly train the network. A low limit
+    needs a large `motion_weight`, as in conf/paper/train_cpu.yaml.
     """
 
     def __post_init__(self) -> None:

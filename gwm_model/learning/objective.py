@@ -91,7 +91,7 @@ def expected_log_residual(
     """Returns the same mean with the Cauchy loss as rho.
 
     Where it is uncertain to which of two motions a pixel belongs, this makes either of them cheaper than their mean. So
-    spare regions take parts of the object, and not a ring along its outline.
+    spare regions gain little by a ring along the object's outline.
     """
     energy = _squared_residuals(masks, flow, basis).div_(LOG_SCALE**2).log1p_()
     return torch.dot(masks.flatten(), energy.mul_(LOG_SCALE**2 / flow.numel()).flatten())
@@ -172,4 +172,5 @@ def training_loss(
 
 def saturated(losses: Float[Tensor, " B"], limit: float) -> Float[Tensor, " B"]:
     """Returns losses that level off smoothly at `limit`, as in Welsch's robust loss."""
-    return -limit * torch.expm1(-losses / limit)
+    # The gradient of expm1 would round to zero in float32 from about 17 times the limit.
+    return limit * (1 - torch.exp(-losses / limit))

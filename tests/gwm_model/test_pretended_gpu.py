@@ -110,14 +110,22 @@ def batch_for(segmenter: Segmenter, progress: float) -> TrainBatch:
     return TrainBatch(images, segmenter.features(images), 5 * smooth(2, 2, 2, *grid), progress, labels)
 
 
-@pytest.mark.parametrize("name", ["default", "maskformer", "unet"])
-def test_training_steps(name: str, request: pytest.FixtureRequest) -> None:
+@pytest.mark.parametrize(
+    ("name", "objective"),
+    [
+        ("default", ObjectiveConfig()),
+        ("maskformer", ObjectiveConfig()),
+        ("maskformer", ObjectiveConfig(residual="log", max_frame_loss=0.1)),
+        ("unet", ObjectiveConfig()),
+    ],
+)
+def test_training_steps(name: str, objective: ObjectiveConfig, request: pytest.FixtureRequest) -> None:
     """Without dropout, whose random numbers differ between devices."""
     segmenter = segmenter_of(name, request, frames(2))
     batches = [batch_for(segmenter, progress) for progress in (0.0, 0.6)]
 
     def steps(device: str) -> list[dict[str, float]]:
-        module = SegmenterLoss(deepcopy(segmenter), ObjectiveConfig()).to(device).train(name != "maskformer")
+        module = SegmenterLoss(deepcopy(segmenter), objective).to(device).train(name != "maskformer")
         optimizer = make_optimizer(module, OptimizerConfig())
         options = {"learning_rate": 1e-3, "max_gradient_norm": 1.0, "precision": "float32"}
         return [train_step(module, optimizer, batch.to(device), **options) for batch in batches]

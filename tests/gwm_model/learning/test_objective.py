@@ -6,7 +6,7 @@ from torch.nn import functional as F
 
 from gwm_model.config import ObjectiveConfig
 from gwm_model.flow.motion import pixel_grid
-from gwm_model.learning.objective import motion_loss, normalize_flow, training_loss
+from gwm_model.learning.objective import motion_loss, normalize_flow, saturated, training_loss
 from gwm_model.networks.appearance import appearance_cut
 
 OBJECTIVES = ["expected", "composite"]
@@ -169,6 +169,13 @@ def test_a_frame_that_no_regions_explain_hardly_trains_beyond_the_highest_frame_
     of_square, of_waves = gradient_norms(masks, flow, ObjectiveConfig(max_frame_loss=0.1)) / plain
     assert of_square == pytest.approx(1, abs=0.01)
     assert of_waves < 0.01
+
+
+def test_losses_far_above_the_limit_keep_their_gradients_in_float32() -> None:
+    """All frames of an untrained network are there, and a clipped gradient needs only their ratio."""
+    losses = torch.tensor([0.2, 0.3], requires_grad=True)
+    saturated(losses, limit=0.01).sum().backward()
+    assert losses.grad.log().tolist() == pytest.approx([-20, -30], rel=1e-4)
 
 
 def test_the_saturated_loss_does_not_depend_on_how_workers_divide_a_batch() -> None:
