@@ -62,5 +62,5 @@ def test_the_merged_regions_are_the_objects(tmp_path: Path, monkeypatch: pytest.
 
     protocols = json.loads(Path("scores/summary.json").read_text())["protocols"]
     j = {name: scores["j_mean"] for name, scores in protocols.items()}
-    assert min(j["paper"], j["label_free"]) > 0.65
-    assert j["oracle"] - j["paper"] < 0.1
+    assert min(j["paper"], j["label_free"]) > 0.8
+    assert j["oracle"] - j["paper"] < 0.03
