@@ -88,6 +88,8 @@ def missing_download(reason: str) -> NoReturn:
 def pytest_configure(config: pytest.Config) -> None:
     """A terminated test run ends its servers, as an interrupted one does; its Rays ask nobody where they run."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    # In a shell's background, the tests and their child processes would ignore the interrupts that they send.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     for group in SLOW_GROUPS:
         config.addinivalue_line("markers", f"{group}: the slow tests that `infra/scripts/test {group}` runs")
     gc.set_threshold(YOUNG_OBJECTS)

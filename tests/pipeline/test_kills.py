@@ -213,17 +213,8 @@ def test_two_runs_at_once_over_one_output_do_not_disturb_each_other(
     assert job.result() == references["prepare"].result()
 
 
-@pytest.fixture
-def interruptible() -> Iterator[None]:
-    """Lets child processes receive SIGINT, which they would ignore in a shell's background."""
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)
-    yield
-    signal.signal(signal.SIGINT, before)
-
-
 @pytest.mark.slow
 @pytest.mark.xdist_group("cluster")
-@pytest.mark.usefixtures("interruptible")
 def test_an_interrupted_run_says_so_and_a_rerun_goes_on(references: dict[str, Job], tmp_path: Path) -> None:
     job = replace(references["prepare"], output=tmp_path / "flow")
     for number in (signal.SIGINT, signal.SIGTERM):

@@ -185,8 +185,7 @@ def test_a_reader_that_has_seen_enough_gets_no_traceback(words: list[str]) -> No
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_an_interrupted_command_says_that_a_rerun_continues(number: signal.Signals) -> None:
     process = script(
-        "import signal, sys, time; from gwm.cli import main as cli\n"
-        "signal.signal(signal.SIGINT, signal.default_int_handler)\n"  # which is off in a shell's background
+        "import sys, time; from gwm.cli import main as cli\n"
         "def prepare(config):\n"
         "    print('ready', file=sys.__stdout__, flush=True)\n"
         "    while True: time.sleep(0.1)\n"  # a pause would miss a signal that comes just before it
