@@ -315,7 +315,7 @@ def test_the_recipes_for_onnx_give_the_objects_of_the_model(
     assert main(["export", "model", "model.onnx"]) == 0
     assert "finds its objects with tiles=2" in capsys.readouterr().err
     recipes = [
-        block.text for block in BLOCKS if "onnxruntime" in block.text or block.need == "an instance head"
+        block.text for block in BLOCKS if '("model.onnx")' in block.text or block.need == "an instance head"
     ]
     names: dict[str, Any] = {}
     for recipe in recipes:
