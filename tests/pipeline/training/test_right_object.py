@@ -14,7 +14,6 @@ from gwm.cli.final_summary import result_lines
 from gwm.cli.main import main
 from gwm.extras.demo.scenes import render_scene, write_video
 from gwm.formats.comparison import read_comparison
-from gwm.formats.validation import Checks
 from gwm.report.training import no_gain_warning
 from gwm.training.validation import summarised
 from gwm_model import ObjectFinder, load_object_finder, load_segmenter, read_image
@@ -124,9 +123,6 @@ def test_masks_of_a_moving_camera_are_not_judged_by_pseudo_labels_that_lack_the_
     write_video("videos/pan.mp4", panning)
     run("adapt", "videos", "model", f"model={tiny_model}", "estimator=dis", "num_steps=1")
     assert set(labels) == {None}
-    summary = run("segment", "videos", "masks", "model=model", "write_files=false", "refine.method=none")
-    assert "warning" not in summary
-    assert Checks.read("masks").unscored == {"pan.mp4": False}
 
 
 def test_a_video_in_which_nothing_moves_is_reported(run: Run, tiny_model: str) -> None:

@@ -21,7 +21,6 @@ from gwm_model.flow.estimator import DisFlow
 from gwm_model.flow.shots import find_cuts
 from gwm_model.images import InputSize, anchor_positions, resize_image
 from gwm_model.learning.labeller import SCALE, as_label, label_logits, prior_of
-from gwm_model.learning.motion_agreement import is_label_reliable
 from gwm_model.learning.pseudo_labels import SURE
 from gwm_model.networks.segmenter import Segmenter
 from gwm_model.postprocessing.components import split_components
@@ -91,10 +90,7 @@ def sample_motion(
     segmenter: Segmenter,
     limits: DecodeLimits,
 ) -> Iterator[SampledMotion]:
-    """Yields the motion at the wanted positions of a video of this height and width; UnitError if it cannot be read.
-
-    Frames before a cut, and those whose pseudo-label would be unreliable, are skipped.
-    """
+    """The motion at the wanted positions of a video of this height and width; UnitError if it cannot be read."""
     if not (chosen := [at for at in wanted if at + 1 < len(frames)]):
         return
     spread = anchor_positions(len(frames), BACKGROUND_FRAMES)
@@ -115,13 +111,11 @@ def sample_motion(
         if any(find_cuts([images[at], images[at + 1]])):
             continue
         pair = torch.from_numpy(np.stack([images[at], images[at + 1]])).permute(0, 3, 1, 2)
-        flow = next(DisFlow()(pair, [(0, 1)]))[None]
-        if not is_label_reliable(flow, has_prior=general is not None):
-            continue
+        flow = next(DisFlow()(pair, [(0, 1)])).numpy()[None]
         maps = [] if general is None else segmenter.features(pair[:1] / 255.0)
         background = Background.around(small[at], [small[other] for other in spread if other != at], [])
         logits, _ = label_logits(
-            small[at].picture, background, variation, flow.numpy(), prior_of(general, maps, grid)
+            small[at].picture, background, variation, flow, prior_of(general, maps, grid)
         )
         stirs = (
             cv2.dilate(cv2.blur(background.spread[..., 0], (7, 7)), np.ones((15, 15), np.uint8))
