@@ -21,7 +21,7 @@ objective:
   # Without this, water and near scenery join the object's region, because they leave the most flow to explain.
   max_frame_loss: 0.01
   # An untrained network is far above that limit on all frames, where gradients vanish and training would stall.
-  # With this weight, they are long enough to be clipped, so that all batches move the weights equally far.
+  # With this weight, they are long enough to be clipped, unless the loss is about 20 times the limit or more.
   motion_weight: 1e9
   appearance_weight: 0
   self_training_weight: 0
