@@ -1,7 +1,9 @@
 """What moves in a few frames of a video, by the labeller and OpenCV's flow: seconds of work, and no flow dataset."""
 
 import math
+import os
 from collections.abc import Iterator, Sequence
+from functools import cache
 from typing import NamedTuple
 
 import cv2
@@ -16,13 +18,15 @@ from gwm.inputs.sandbox import sandboxed
 from gwm.media.frames import FrameList, all_frames
 from gwm.media.video import probe
 from gwm_model.bars import Content, find_content
+from gwm_model.config import BACKBONE_VARIABLE, BackboneConfig
 from gwm_model.extras.cameras.teacher import CONFIDENT_PEAK, confident_components
 from gwm_model.flow.estimator import DisFlow
 from gwm_model.flow.shots import find_cuts
 from gwm_model.images import InputSize, anchor_positions, resize_image
 from gwm_model.learning.labeller import SCALE, as_label, label_logits, prior_of
 from gwm_model.learning.pseudo_labels import SURE
-from gwm_model.networks.segmenter import Segmenter
+from gwm_model.networks.hub import cached_dinov2
+from gwm_model.networks.segmenter import Segmenter, general_segmenter
 from gwm_model.postprocessing.components import split_components
 from gwm_model.scene.background import NOISE_LEVELS, Background, NumberedFrame, temporal_variation
 
@@ -80,6 +84,28 @@ def has_small_objects(videos: Sequence[Source], segmenter: Segmenter, decode: Fr
 
 def _largest(label: Int8[np.ndarray, "i j"]) -> int:
     return int(np.count_nonzero(split_components(label > SURE / 2, min_area=0.0) == 1))
+
+
+def segmenter_with_prior(segmenter: Segmenter) -> Segmenter:
+    """Returns the segmenter that gives the labeller its prior: this one, or the built-in model if its features differ.
+
+    Without a prior, the labeller takes scenery for objects once the camera moves. A U-Net is returned as it is, because
+    it is the choice of those who want no pretrained backbone.
+    """
+    if segmenter.backbone is None or segmenter.general_probe() is not None:
+        return segmenter
+    return _builtin_without_download() or segmenter
+
+
+@cache
+def _builtin_without_download() -> Segmenter | None:
+    """Returns the built-in model if its weights are at hand: a trained model must run without a network."""
+    if not os.environ.get(BACKBONE_VARIABLE) and cached_dinov2(BackboneConfig().name) is None:
+        return None
+    try:
+        return general_segmenter()
+    except ValueError:  # the variable names other weights
+        return None
 
 
 @torch.no_grad()

@@ -351,13 +351,13 @@ def motion_agreements(
         if not has_event and not all(row.area_fraction for row in rows):
             yield 0.0
         return
-    from gwm.extras.adapt.sampled_motion import sample_motion
+    from gwm.extras.adapt.sampled_motion import sample_motion, segmenter_with_prior
     from gwm_model.learning.motion_agreement import LEAST_AREA
     from gwm_model.learning.pseudo_labels import SURE
 
     unjudged = {row.frame_index or 0: row for row in rows}
     size_px = rows[0].height_px or 0, rows[0].width_px or 0
-    segmenter = _segmenter(cast("Model", job.model))
+    segmenter = segmenter_with_prior(_segmenter(cast("Model", job.model)))
     min_moving_area = LEAST_AREA if has_event else DEFAULT_EVENTS.min_area
     roi = RegionsOfInterest.of(job.output).watched(rows[0].source, size_px)
     for motion in sample_motion(frames, list(unjudged), size_px, segmenter, job.config.decode):

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -10,6 +11,7 @@ import cv2
 import numpy as np
 import pyarrow.parquet as pq
 import pytest
+from PIL import Image
 
 from gwm.cli.dry_run import describe
 from gwm.cli.main import main
@@ -23,6 +25,8 @@ from gwm.formats.model import Model
 from gwm.inputs.sources import find_videos
 from gwm.resume.verify import verify
 from gwm.training.job import TrainingPlan
+from gwm_model.config import BackboneConfig, SegmenterConfig
+from gwm_model.networks.segmenter import build_segmenter, save_segmenter
 from gwm_model.postprocessing import postprocess
 
 
@@ -152,6 +156,29 @@ def test_the_masks_of_a_given_model_are_checked_against_each_videos_motion(
         assert summary["video_agreements"].keys() == {"my.mp4"}
         assert ("(my.mp4)" in summary.get("warning", "")) != is_right
     assert not verify("masks")
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("dinov2_weights")
+@pytest.mark.parametrize("is_right", [True, False])
+def test_masks_of_a_moving_camera_are_judged_rightly_without_the_default_features(
+    is_right: bool, test_data: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without the built-in model as its prior, the labeller would take the near ground for an object."""
+    davis, names = test_data / "DAVIS2016", [f"{number:05d}" for number in range(8)]
+    Path("videos/goat").mkdir(parents=True)
+    for name in names:
+        shutil.copy(davis / f"JPEGImages/480p/goat/{name}.jpg", "videos/goat")
+    truths = (Image.open(davis / f"Annotations/480p/goat/{name}.png").convert("L") for name in names)
+    masks = ((np.asarray(truth) > 0) == is_right for truth in truths)
+    monkeypatch.setattr(postprocess, "_enlarged", lambda *_: next(masks).astype(np.float32))
+    backbone = BackboneConfig(weights="none", blocks=(0,))
+    save_segmenter(build_segmenter(SegmenterConfig(architecture="linear", backbone=backbone)), "model")
+
+    options = "model=model", "frames=true", "refine.method=none", "report.num_samples=0", "write_files=false"
+    assert main(["segment", "videos", "masks", *options]) == DONE
+    summary = json.loads(Path("masks/summary.json").read_text())
+    assert summary["disagreeing_videos"] == ([] if is_right else ["goat"])
 
 
 @pytest.mark.parametrize(
