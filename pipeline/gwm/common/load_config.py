@@ -94,7 +94,15 @@ def merged_values(cls: type[Any], path: str | None, words: Sequence[str]) -> dic
     """
     needed = {field.name for field in dataclasses.fields(cls) if field.default is dataclasses.MISSING}
     values = dataclasses.asdict(cls(**dict.fromkeys(needed, TO_BE_GIVEN)))
-    for layer in [*_files(path), *map(_nested, words)]:
+    layers = _files(path)
+    names = dict.fromkeys(name for layer in layers for name in layer)
+    unknown = [name for name in names if name not in values]
+    if len(unknown) > 1:
+        raise GwmError(
+            f"This command has no keys '{unknown[0]}' and '{unknown[1]}': check their spelling in {path}, and that "
+            "this file is not the config of another command."
+        )
+    for layer in [*layers, *map(_nested, words)]:
         _replace(values, layer)
     return values
 

@@ -75,6 +75,11 @@ def test_a_wrong_word_gets_one_sentence(word: str, said: str) -> None:
     ("text", "said"),
     [
         ("estimate_flow: {gap: [1]}", "did you mean 'estimate_flow.gaps'?"),
+        ("vidoes: a", "did you mean 'videos'?"),
+        (
+            "segmenter: {num_masks: 4}\nnum_steps: 8",
+            "c.yaml, and that this file is not the config of another",
+        ),
         ("decode:\n  stride: fast\n", "Wrong value for 'decode.stride'"),
         ("videos: a\na: [", "c.yaml, line 2: "),
         ("videos: a\nvideos: b\n", "videos is there twice"),
