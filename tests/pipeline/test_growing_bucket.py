@@ -41,7 +41,8 @@ LOCKED = "locked.png"
 NUM_FRAMES = 6
 PATIENCE_S = 300.0
 ALLOWED = re.compile(
-    r"masks(/((dataset|summary|progress|validation)\.json|ledger/.*|report\.html)?)?|album/(dataset|segmenter)\.json"
+    r"masks(/((dataset|summary|progress|validation|regions)\.json|ledger/.*|report\.html|to_correct\.txt)?)?"
+    r"|album/(dataset|segmenter)\.json"
 )
 """What a job asks for where nothing is missing; the last two would say that the album is a dataset or a model."""
 
@@ -268,4 +269,5 @@ def test_a_rerun_over_a_thousand_finished_videos_needs_few_requests(
         environment = os.environ | {"AWS_ENDPOINT_URL": proxy.endpoint}
         done = subprocess.run(command, check=True, capture_output=True, text=True, env=environment)
     assert json.loads(done.stdout.splitlines()[-1])["units"] == {"done": 0, "skipped": 1000, "quarantined": 0}
-    assert proxy.requests <= 50, proxy.requests
+    # None is for a single video. About 20 make sure that no file of the user is replaced.
+    assert proxy.requests <= 70, proxy.requests

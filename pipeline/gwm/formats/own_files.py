@@ -75,9 +75,10 @@ def _is_training_metric(item: Any) -> bool:
 
 def _is_progress(url: str) -> bool:
     """Whether a file is a job's progress, also if it is cut off: a damaged one must not keep the job from resuming."""
+    if _has_keys("command", "state", "done")(url):  # first, because every update of the progress asks this
+        return True
     beginning = b'{\n "command": "'
-    is_cut_off = _json(url) is None and beginning.startswith(storage.read_bytes(url, 0, len(beginning)))
-    return is_cut_off or _has_keys("command", "state", "done")(url)
+    return _json(url) is None and beginning.startswith(storage.read_bytes(url, 0, len(beginning)))
 
 
 def _is_sample_index(url: str) -> bool:
