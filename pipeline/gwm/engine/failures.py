@@ -88,7 +88,7 @@ def set_data_context(context: "DataContext", no_progress_timeout_s: float) -> No
 def failure_sentence(error: BaseException) -> GwmError | None:
     """Returns a GwmError that explains a failure of Ray, or None if the error is not such a failure."""
     from ray.data.exceptions import ExecutionTimeoutError
-    from ray.exceptions import OutOfMemoryError, RayActorError, RayError, WorkerCrashedError
+    from ray.exceptions import OutOfDiskError, OutOfMemoryError, RayActorError, RayError, WorkerCrashedError
 
     if isinstance(error, ExecutionTimeoutError):
         return GwmError(_no_progress(str(error)))
@@ -97,6 +97,11 @@ def failure_sentence(error: BaseException) -> GwmError | None:
             "Workers were repeatedly killed because their machine ran out of memory. Completed shards are saved. "
             "Rerun the command with fewer workers (num_actors in placement, or num_workers of gwm train), or for gwm "
             "segment with a lower batch_size or chunk_images."
+        )
+    if isinstance(error, OutOfDiskError):
+        return GwmError(
+            "Ray's object store is full, and Ray cannot spill it to a disk that is over 95 % full. Completed work is "
+            "saved. Free space in Ray's temporary folder (usually /tmp) on each machine, and rerun the command."
         )
     if said := re.findall(r"GwmError: (.+)", str(error)):  # in the text of an actor that could not start
         return GwmError(said[-1])

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import ray
 from ray.data.exceptions import ExecutionTimeoutError
-from ray.exceptions import RaySystemError
+from ray.exceptions import OutOfDiskError, RaySystemError, RayTaskError
 
 from gwm.cli.main import main
 from gwm.common.errors import GwmError
@@ -191,3 +191,10 @@ def test_a_ray_that_cannot_start_in_time_is_one_sentence(monkeypatch: pytest.Mon
     monkeypatch.setattr(ray, "init", too_slow)
     with pytest.raises(GwmError, match="Ray did not start in time; this machine may be too busy"):
         start_ray(ClusterPlacement())
+
+
+def test_a_disk_that_is_too_full_for_ray_is_named_with_what_to_do() -> None:
+    from_worker = RayTaskError("stage", "traceback", OutOfDiskError("Local disk is full"))
+    answer = unwrap(from_worker)
+    assert isinstance(answer, GwmError)
+    assert "Free space in Ray's temporary folder" in str(answer)
