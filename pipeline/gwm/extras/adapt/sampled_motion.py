@@ -1,7 +1,6 @@
 """What moves in a few frames of a video, by the labeller and OpenCV's flow: seconds of work, and no flow dataset."""
 
 import math
-import os
 from collections.abc import Iterator, Sequence
 from functools import cache
 from typing import NamedTuple
@@ -18,13 +17,14 @@ from gwm.inputs.sandbox import sandboxed
 from gwm.media.frames import FrameList, all_frames
 from gwm.media.video import probe
 from gwm_model.bars import Content, find_content
-from gwm_model.config import BACKBONE_VARIABLE, BackboneConfig
+from gwm_model.config import BackboneConfig
 from gwm_model.extras.cameras.teacher import CONFIDENT_PEAK, confident_components
 from gwm_model.flow.estimator import DisFlow
 from gwm_model.flow.shots import find_cuts
 from gwm_model.images import InputSize, anchor_positions, resize_image
 from gwm_model.learning.labeller import SCALE, as_label, label_logits, prior_of
 from gwm_model.learning.pseudo_labels import SURE
+from gwm_model.networks.backbone import weights_from_environment
 from gwm_model.networks.hub import cached_dinov2
 from gwm_model.networks.segmenter import Segmenter, general_segmenter
 from gwm_model.postprocessing.components import split_components
@@ -100,11 +100,12 @@ def segmenter_with_prior(segmenter: Segmenter) -> Segmenter:
 @cache
 def _builtin_without_download() -> Segmenter | None:
     """Returns the built-in model if its weights are at hand: a trained model must run without a network."""
-    if not os.environ.get(BACKBONE_VARIABLE) and cached_dinov2(BackboneConfig().name) is None:
+    backbone = BackboneConfig()
+    if weights_from_environment(backbone) is None and cached_dinov2(backbone.name) is None:
         return None
     try:
         return general_segmenter()
-    except ValueError:  # the variable names other weights
+    except ValueError:  # the environment names other weights, or the file is damaged
         return None
 
 

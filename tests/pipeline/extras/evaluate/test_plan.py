@@ -37,7 +37,10 @@ def plan(**values):
     [
         ({}, "Give either masks= .* or model="),
         ({"masks": "m", "model": "m"}, "Give either masks= .* or model="),
-        ({"masks": "m", "protocol": "paper"}, "of a model, but gwm found none in m: give model="),
+        (
+            {"masks": "m", "protocol": "paper"},
+            "protocol=paper chooses among the K regions of a model, but gwm found none in m: give model=",
+        ),
         ({"model": "m", "protocol": "official"}, "protocol=official scores given masks"),
         ({"masks": "m", "protocol": "best"}, "protocol=best is not known: it is one of official, label_free"),
         ({"masks": "m", "images": "i"}, "give model= too"),
