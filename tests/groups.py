@@ -17,7 +17,8 @@ SLOW_GROUPS = {
         "pipeline/test_growing_bucket.py",
     ),
     "formats": (
-        *("pipeline/flow/", "pipeline/formats/", "pipeline/inputs/", "pipeline/masks/", "pipeline/media/"),
+        *("pipeline/flow/", "pipeline/formats/", "pipeline/inputs/", "pipeline/labels/"),
+        *("pipeline/masks/", "pipeline/media/"),
         *("pipeline/report/", "pipeline/resume/", "pipeline/roi/", "pipeline/commands/test_segment.py"),
         *("pipeline/test_released", "pipeline/test_sequences.py", "gwm_model/released/"),
     ),

@@ -19,6 +19,11 @@ MOVED = {
     ("gwm.export", "gwm.extras.export"): (
         "coco cutouts export flow folders labels mot objects prompts shards tables times track_rows"
     ),
+    ("gwm.formats", "gwm.labels"): "annotations mask_files",
+    ("gwm.formats.label_files", "gwm.labels.label_files"): "coco entries labelme voc yolo",
+    ("gwm.formats.truth", "gwm.labels.truth"): (
+        "classes datasets files frame_numbers objects pairing pictures splits"
+    ),
     ("gwm.learning", "gwm.extras.adapt"): (
         "example_images examples motion photographs plan sampled_motion see_photographs steps"
     ),
@@ -50,7 +55,7 @@ MOVED = {
     ("gwm.runtime", "gwm.tracking"): "mlflow_logger mlflow_models mlflow_run registered_model",
     ("gwm.scoring", "gwm.extras.adapt"): "example_files",
     ("gwm.scoring", "gwm.extras.evaluate"): "layouts metrics mot_files plan predictions table track_metrics",
-    ("gwm.scoring", "gwm.formats"): "annotations mask_files",
+    ("gwm.scoring", "gwm.labels"): "annotations mask_files",
     ("gwm.stages", "gwm.extras.adapt"): "see_photographs",
     ("gwm.stages", "gwm.extras.evaluate"): "score_model score_sequence",
     ("gwm.stages", "gwm.extras.render"): "write_overlay",
@@ -355,7 +360,7 @@ NAMES = {
     },
     "gwm.extras.export.objects": _moved("gwm.released.exports", "FoundObject labelled_images objects_of"),
     "gwm_model.postprocessing.matting": _moved("gwm_model.extras.cutouts", "COLOUR_REACHES cut_out"),
-    "gwm.extras.evaluate.predictions": _moved("gwm.formats.mask_files", "read_truth"),
+    "gwm.extras.evaluate.predictions": _moved("gwm.labels.mask_files", "read_truth"),
 }
 """Today's module -> former name -> today's name in it, or `module:name` in another."""
 

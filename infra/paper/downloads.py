@@ -35,9 +35,9 @@ import numpy as np
 from gwm.common.console import Progress, say
 from gwm.common.errors import DONE, FAILED, INTERRUPTED, PARTIAL, GwmError, UnitError
 from gwm.extras.evaluate.layouts import FBMS_TEST, LAYOUTS, SEGTRACK
-from gwm.formats.mask_files import read_mask_file
 from gwm.inputs.kinds import IMAGE_SUFFIXES
 from gwm.io import storage
+from gwm.labels.mask_files import read_mask_file
 from gwm.media.images import Mask, read_image
 from gwm.media.pictures import encode_png
 from gwm_model.images import Image

@@ -28,7 +28,7 @@ from gwm.extras.serve.served_model import _load_pyfunc
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import mask_rows
 from gwm.formats.objects import CLASS_COLUMNS, with_ids_withdrawn
-from gwm.formats.truth.datasets import read_object_truth
+from gwm.labels.truth.datasets import read_object_truth
 from gwm.media.legend import FIRST_COLOURS, draw_legend
 from gwm.media.pictures import overlay_objects
 from gwm.resume.verify import verify

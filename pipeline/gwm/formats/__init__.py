@@ -1,1 +1,1 @@
-"""The files that gwm writes and reads: shards, manifests, models, checkpoints and annotations."""
+"""The files that gwm writes and reads back: shards, manifests, models and checkpoints."""

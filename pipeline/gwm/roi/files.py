@@ -11,12 +11,12 @@ import numpy as np
 from gwm.common.console import printable, say_once
 from gwm.common.errors import UnitError, as_gwm_error
 from gwm.config import DecodeLimits
-from gwm.formats.annotations import ExampleMask, read_annotations, read_by_label
-from gwm.formats.label_files.entries import text_of
 from gwm.formats.masks import decode_mask, encode_mask
 from gwm.inputs.kinds import IMAGE_SUFFIXES, SIDE_FILES, suffix_of
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
+from gwm.labels.annotations import ExampleMask, read_annotations, read_by_label
+from gwm.labels.label_files.entries import text_of
 from gwm.media.images import read_original
 from gwm.roi.shapes import Roi
 

@@ -14,19 +14,19 @@ from pycocotools import mask as coco
 from gwm.common.console import say_once
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
 from gwm.config import AdaptConfig, DecodeLimits, SegmentConfig
-from gwm.formats.annotations import MOST_EXAMPLES, YOLO_SIZE_PX, ExampleMask, read_annotations
-from gwm.formats.label_files.entries import errors_of
-from gwm.formats.mask_files import read_mask_file
 from gwm.formats.masks import encode_mask
 from gwm.formats.record import read_record
-from gwm.formats.truth.datasets import files_below, files_of_other_splits, images_among, read_object_truth
-from gwm.formats.truth.files import LABELME, VOC
-from gwm.formats.truth.objects import ImageObjects, ObjectTruth, in_pixels, object_runs
-from gwm.formats.truth.pictures import bare_name
-from gwm.formats.truth.splits import TO_TRAIN
 from gwm.inputs.kinds import IMAGE_SUFFIXES, suffix_of
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
+from gwm.labels.annotations import MOST_EXAMPLES, YOLO_SIZE_PX, ExampleMask, read_annotations
+from gwm.labels.label_files.entries import errors_of
+from gwm.labels.mask_files import read_mask_file
+from gwm.labels.truth.datasets import files_below, files_of_other_splits, images_among, read_object_truth
+from gwm.labels.truth.files import LABELME, VOC
+from gwm.labels.truth.objects import ImageObjects, ObjectTruth, in_pixels, object_runs
+from gwm.labels.truth.pictures import bare_name
+from gwm.labels.truth.splits import TO_TRAIN
 
 MASK_MARK = re.compile(r"[_-]mask(?=\.\w+$)", re.IGNORECASE)
 """`photo_mask.png` may be the mask of `photo.jpg`."""

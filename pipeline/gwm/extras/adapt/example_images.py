@@ -10,10 +10,14 @@ from gwm.common.console import printable, say_once
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
 from gwm.config import DecodeLimits, FrameSelection
 from gwm.extras.adapt.example_files import MASK_MARK, is_empty
-from gwm.formats.annotations import ExampleMask
 from gwm.formats.masks import decode_mask
-from gwm.formats.truth.pairing import Pairing, name_filter
-from gwm.formats.truth.pictures import (
+from gwm.inputs.kinds import Source
+from gwm.inputs.sandbox import sandboxed
+from gwm.inputs.sources import unpacked
+from gwm.io import storage
+from gwm.labels.annotations import ExampleMask
+from gwm.labels.truth.pairing import Pairing, name_filter
+from gwm.labels.truth.pictures import (
     SAME_PICTURE,
     SAME_VIEW,
     Picture,
@@ -22,10 +26,6 @@ from gwm.formats.truth.pictures import (
     resized_mask,
     upright,
 )
-from gwm.inputs.kinds import Source
-from gwm.inputs.sandbox import sandboxed
-from gwm.inputs.sources import unpacked
-from gwm.io import storage
 from gwm.media.images import Mask
 from gwm.media.video import probe
 from gwm_model.images import Image, anchor_positions

@@ -29,14 +29,14 @@ from gwm.formats.model import (
     read_supervision,
     write_segmenter,
 )
-from gwm.formats.truth.files import UNNAMED
-from gwm.formats.truth.objects import ImageObjects, ObjectTruth, cropped_objects
-from gwm.formats.truth.pairing import ROBOFLOW, Pairing
-from gwm.formats.truth.pictures import SAME_VIEW, Picture, image_at, likeness
 from gwm.formats.validation import GUIDE, read_validation, what_to_expect, write_validation
 from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
+from gwm.labels.truth.files import UNNAMED
+from gwm.labels.truth.objects import ImageObjects, ObjectTruth, cropped_objects
+from gwm.labels.truth.pairing import ROBOFLOW, Pairing
+from gwm.labels.truth.pictures import SAME_VIEW, Picture, image_at, likeness
 from gwm_model.config import CONFIG_FILE, InferencePrecision, Supervision
 from gwm_model.detector.examples import Expectation, fit_to_boxes, outliner_for
 from gwm_model.detector.labels.boxes import BoxExample

@@ -27,12 +27,12 @@ from gwm.formats.model import (
     with_original_architecture,
 )
 from gwm.formats.record import DatasetRecord, read_record
-from gwm.formats.truth.pictures import Picture
 from gwm.inputs.files import READ_AT_ONCE
 from gwm.inputs.kinds import Source
 from gwm.inputs.recordings import recording_of
 from gwm.inputs.sources import Spread, find_images, unpacked
 from gwm.io import storage
+from gwm.labels.truth.pictures import Picture
 from gwm.resume.moves import change_since_training, follow_inputs, listing_digest, stamps_digest
 from gwm.roi import RegionsOfInterest
 from gwm.tracking.registered_model import model_folder

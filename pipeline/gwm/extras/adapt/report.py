@@ -8,11 +8,11 @@ import torch
 from gwm.common.errors import UnitError
 from gwm.config import AdaptConfig, DecodeLimits, FrameSelection
 from gwm.engine.job import Job
-from gwm.formats.truth.pictures import Picture
 from gwm.formats.validation import read_validation, what_to_expect
 from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
+from gwm.labels.truth.pictures import Picture
 from gwm.media.frames import all_frames
 from gwm.media.pictures import encode_jpeg, overlay, picture_size
 from gwm.media.video import probe

@@ -19,10 +19,10 @@ from gwm.extras.distill.plan import DistillPlan
 from gwm.extras.distill.teacher import LabelledSample
 from gwm.extras.distill.training import INTERIM, TRAINED, left_out_examples
 from gwm.extras.evaluate.objects.scores import ComparedImage
-from gwm.formats.label_files.labelme import IGNORE_LABEL
 from gwm.formats.masks import MaskRow
 from gwm.formats.model import Model, open_predictor
 from gwm.formats.validation import read_validation
+from gwm.labels.label_files.labelme import IGNORE_LABEL
 from gwm_model.config import MIN_CONFIDENCE
 from gwm_model.detector.calibration import MIN_THRESHOLD, count_error_at
 from gwm_model.detector.compact.calibration import (

@@ -21,11 +21,11 @@ from gwm.extras.adapt.plan import inputs_of
 from gwm.formats.model import Model
 from gwm.formats.record import read_record, update_record
 from gwm.formats.settings import OutputSettings
-from gwm.formats.truth.objects import ObjectTruth, check_num_classes
 from gwm.formats.validation import FEW_OBJECTS
 from gwm.inputs.files import READ_AT_ONCE
 from gwm.inputs.kinds import Source
 from gwm.io import config_paths, storage
+from gwm.labels.truth.objects import ObjectTruth, check_num_classes
 from gwm.resume.moves import follow_inputs, listing_digest, stamps_digest
 from gwm.tracking.registered_model import is_builtin, model_folder
 from gwm_model.config import CONFIG_FILE

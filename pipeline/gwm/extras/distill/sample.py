@@ -25,11 +25,11 @@ from gwm.extras.distill.references import (
     input_of,
 )
 from gwm.formats import ownership
-from gwm.formats.truth.pictures import Picture
 from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.sources import Spread, unpacked
 from gwm.io import storage
+from gwm.labels.truth.pictures import Picture
 from gwm.masks.load_chunk import load_stills
 from gwm.media.frames import FrameList, all_frames, channels_last, closing_video
 from gwm.media.video import probe

@@ -22,8 +22,8 @@ from gwm.extras.evaluate.objects.stages import AT_ONCE, ImagesToCompare, segment
 from gwm.extras.evaluate.objects.truth import find_object_truth, with_images
 from gwm.extras.evaluate.validation_images import MAX_IMAGES
 from gwm.formats.model import Model
-from gwm.formats.truth.objects import ObjectTruth
 from gwm.io import storage
+from gwm.labels.truth.objects import ObjectTruth
 from gwm_model.detector.objects import Category
 from gwm_model.images import anchor_positions
 

@@ -7,7 +7,7 @@ import cv2
 import numpy as np
 import numpy.typing as npt
 
-from gwm.formats.mask_files import Map
+from gwm.labels.mask_files import Map
 from gwm.media.images import Mask
 from gwm_model.postprocessing.components import iou
 

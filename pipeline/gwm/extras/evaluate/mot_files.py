@@ -9,8 +9,8 @@ from scipy.optimize import linear_sum_assignment
 from gwm.common.console import printable, say
 from gwm.common.errors import GwmError
 from gwm.extras.evaluate.track_metrics import Rows, overlaps
-from gwm.formats.label_files.entries import LabelError, shown, text_of
 from gwm.io import storage
+from gwm.labels.label_files.entries import LabelError, shown, text_of
 
 DISTRACTORS = (2, 7, 8, 12)
 """MOT17's classes of riders, people who never move, dummies and reflections."""

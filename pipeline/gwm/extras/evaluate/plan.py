@@ -19,11 +19,11 @@ from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import unit_of
 from gwm.formats.model import Model, check_finder, refinement_for
 from gwm.formats.names import sequence_name
-from gwm.formats.truth.pairing import find_image_files
-from gwm.formats.truth.pictures import image_at
 from gwm.inputs.kinds import Source
 from gwm.inputs.sources import find_images
 from gwm.inputs.tables import read_columns
+from gwm.labels.truth.pairing import find_image_files
+from gwm.labels.truth.pictures import image_at
 from gwm.media.frames import FrameList, probed_frames
 from gwm.report.page import Sample
 from gwm.tracking.registered_model import model_folder

@@ -21,15 +21,15 @@ from gwm.extras.evaluate.layouts import AnnotatedSequence, frame_name
 from gwm.extras.export.changes import InputChanges, find_changes
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import unit_of
-from gwm.formats.mask_files import Map, decode_mask_file, read_mask_file
 from gwm.formats.masks import decode_mask, readable_mask
 from gwm.formats.names import sequence_name
-from gwm.formats.truth.pairing import Label, Pairing
-from gwm.formats.truth.pictures import Picture
 from gwm.inputs.kinds import KINDS, Source, is_web, suffix_of
 from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.tables import read_columns
 from gwm.io import storage
+from gwm.labels.mask_files import Map, decode_mask_file, read_mask_file
+from gwm.labels.truth.pairing import Label, Pairing
+from gwm.labels.truth.pictures import Picture
 from gwm.resume.moves import with_inputs_nearby
 
 MAX_PNG_BYTES = 64 * 2**20

@@ -16,8 +16,8 @@ from gwm.extras.evaluate.metrics import Scores, image_scores, mask_scores, truth
 from gwm.extras.evaluate.plan import FramesToScore, ScoredFrames
 from gwm.extras.evaluate.score_sequence import ScoreSequence, extremes, sample_of
 from gwm.formats.flow_reader import VideoFlow, read_video_flow
-from gwm.formats.mask_files import read_truth
 from gwm.formats.model import open_predictor
+from gwm.labels.mask_files import read_truth
 from gwm.masks.chunks import LoadedImages
 from gwm.masks.load_chunk import load_frames, load_frames_as_stills, load_stills
 from gwm.masks.plan_chunks import window_spans

@@ -10,8 +10,8 @@ from gwm.config import EvaluateConfig
 from gwm.extras.evaluate.plan import FramesToScore
 from gwm.formats.model import model_description
 from gwm.formats.record import read_record
-from gwm.formats.truth.pictures import Picture, image_at
 from gwm.io.listing import in_order
+from gwm.labels.truth.pictures import Picture, image_at
 
 NUM_NAMED = 3
 

@@ -29,8 +29,8 @@ from gwm.extras.export.changes import without_log_messages
 from gwm.formats.comparison import suggested_threshold
 from gwm.formats.model import builtin_segmenter
 from gwm.formats.objects import ObjectList
-from gwm.formats.truth.objects import ObjectTruth
-from gwm.formats.truth.pictures import image_at
+from gwm.labels.truth.objects import ObjectTruth
+from gwm.labels.truth.pictures import image_at
 from gwm.report.page import Sample
 from gwm_model import ObjectFinder, Segmenter
 from gwm_model.images import anchor_positions

@@ -21,15 +21,15 @@ from gwm.extras.adapt.example_images import (
 )
 from gwm.extras.adapt.examples import example_learner, without_examples
 from gwm.formats import ownership
-from gwm.formats.annotations import MOST_EXAMPLES, ExampleMask
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import Inputs, MaskRow
 from gwm.formats.model import Model
-from gwm.formats.truth.pictures import Picture, resized_mask
 from gwm.formats.validation import what_to_expect
 from gwm.inputs.kinds import Source, suffix_of
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
+from gwm.labels.annotations import MOST_EXAMPLES, ExampleMask
+from gwm.labels.truth.pictures import Picture, resized_mask
 from gwm.media.images import Mask
 from gwm.media.pictures import encode_mask_png
 from gwm.report.samples import rows_to_label

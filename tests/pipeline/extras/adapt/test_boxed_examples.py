@@ -27,7 +27,7 @@ from gwm_model.detector.examples import FIT, Expectation
 from gwm_model.images import as_pixels
 from tests.pipeline.extras.evaluate.test_datasets import BOX, IMAGES, LABELS, LAYOUTS, coco
 from tests.pipeline.extras.evaluate.test_objects_of_masks import corners, drawn, row_of, scored
-from tests.pipeline.formats.test_annotations import write
+from tests.pipeline.labels.test_annotations import write
 from tests.spotted import spotted
 
 

@@ -18,8 +18,8 @@ from gwm.extras.distill.differences import marked_boxes
 from gwm.extras.distill.report import failure_warning, keep_teacher_warning
 from gwm.extras.distill.sample import CopySample, Draw, choose_sample, training_weights
 from gwm.formats.rle import decode_in_box, encode_mask
-from gwm.formats.truth.pictures import Picture, image_at
 from gwm.inputs.kinds import Source
+from gwm.labels.truth.pictures import Picture, image_at
 from gwm_model.detector.metrics import ImageComparison
 from gwm_model.detector.objects import Instance
 

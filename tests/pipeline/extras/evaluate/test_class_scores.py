@@ -12,7 +12,7 @@ from pycocotools.coco import COCO
 from pycocotools.cocoeval import COCOeval
 
 from gwm.cli.final_summary import result_lines
-from gwm.formats.truth.objects import corners_of
+from gwm.labels.truth.objects import corners_of
 from gwm_model.detector.objects import Category
 from tests.pipeline import tour
 from tests.pipeline.classes import CLASSES, masks_with_classes, row_with_classes

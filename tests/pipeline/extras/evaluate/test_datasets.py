@@ -19,8 +19,8 @@ from gwm.extras.evaluate.objects.scores import ComparedImage, compare, object_sc
 from gwm.extras.evaluate.objects.truth import with_images
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import MASK_SCHEMA_VERSION, MaskRow, encode_mask, mask_table
-from gwm.formats.truth.datasets import read_object_truth
-from gwm.formats.truth.objects import ImageObjects, ObjectTruth, TrueObject
+from gwm.labels.truth.datasets import read_object_truth
+from gwm.labels.truth.objects import ImageObjects, ObjectTruth, TrueObject
 from tests.other_tools import dataset_tools, run_program
 from tests.pipeline.extras.evaluate.test_objects_of_masks import (
     HEIGHT,
@@ -31,7 +31,7 @@ from tests.pipeline.extras.evaluate.test_objects_of_masks import (
     row_of,
     scored,
 )
-from tests.pipeline.formats.test_annotations import HASH, PATCH, photograph, write
+from tests.pipeline.labels.test_annotations import HASH, PATCH, photograph, write
 
 pytestmark = pytest.mark.usefixtures("without_ray")
 

@@ -27,10 +27,10 @@ from gwm.extras.export.export import MASK_FORMATS, export
 from gwm.flow.flow_files import read_flow_file
 from gwm.formats.dataset import Dataset
 from gwm.formats.flow_record import flow_column, has_flow_column
-from gwm.formats.mask_files import read_mask_file, read_truth
 from gwm.formats.masks import MASK_SCHEMA_VERSION, MaskRow, decode_mask, encode_mask, mask_table
 from gwm.inputs.sources import find_images
 from gwm.io import storage
+from gwm.labels.mask_files import read_mask_file, read_truth
 from gwm_model import load_segmenter
 from tests.pipeline.conftest import StagesOfSegment
 

@@ -16,7 +16,7 @@ import requests
 
 from gwm.formats.dataset import Dataset
 from gwm.formats.objects import ObjectList, with_objects
-from gwm.formats.truth.datasets import read_object_truth
+from gwm.labels.truth.datasets import read_object_truth
 from tests.conftest import _answers, _free_port, _server
 from tests.other_tools import environment, variables
 from tests.pipeline import tour

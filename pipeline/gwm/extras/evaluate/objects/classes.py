@@ -17,9 +17,9 @@ from gwm.extras.evaluate.objects.scores import (
     means_of,
     precision_scores,
 )
-from gwm.formats.label_files.labelme import IGNORE_LABEL
-from gwm.formats.truth.classes import class_key
-from gwm.formats.truth.objects import CLASSES_NAMED, ObjectTruth
+from gwm.labels.label_files.labelme import IGNORE_LABEL
+from gwm.labels.truth.classes import class_key
+from gwm.labels.truth.objects import CLASSES_NAMED, ObjectTruth
 from gwm_model.detector.metrics import Annotation, ap50, matched_indices
 from gwm_model.detector.objects import Category
 

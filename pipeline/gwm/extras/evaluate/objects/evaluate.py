@@ -26,9 +26,9 @@ from gwm.extras.evaluate.table import write_scores
 from gwm.formats import ownership
 from gwm.formats.confidences import written_min_confidence
 from gwm.formats.record import read_record
-from gwm.formats.truth.objects import ObjectTruth
-from gwm.formats.truth.pictures import Picture, image_at
 from gwm.io import storage
+from gwm.labels.truth.objects import ObjectTruth
+from gwm.labels.truth.pictures import Picture, image_at
 from gwm.media.legend import class_colours
 from gwm.report.draw import draw_samples
 from gwm.report.page import NAME, Block, Report, write_report

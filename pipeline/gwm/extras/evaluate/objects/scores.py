@@ -11,9 +11,9 @@ from gwm.common.errors import UnitError, as_gwm_error
 from gwm.config import DecodeLimits
 from gwm.formats.masks import MaskRow, decode_mask
 from gwm.formats.objects import ObjectList, ObjectRecord
-from gwm.formats.truth.files import checked_runs
-from gwm.formats.truth.objects import ImageObjects, in_pixels, object_runs
 from gwm.inputs.sandbox import sandboxed
+from gwm.labels.truth.files import checked_runs
+from gwm.labels.truth.objects import ImageObjects, in_pixels, object_runs
 from gwm.media.frames import FrameList
 from gwm.media.images import Size
 from gwm.media.legend import Colour

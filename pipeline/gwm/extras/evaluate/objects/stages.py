@@ -14,7 +14,7 @@ from gwm.extras.evaluate.score_sequence import ScoreSequence
 from gwm.formats.masks import MaskRow, encode_mask, instance_columns, mask_columns
 from gwm.formats.model import open_predictor
 from gwm.formats.objects import columns_to_read, field_name
-from gwm.formats.truth.objects import ImageObjects
+from gwm.labels.truth.objects import ImageObjects
 from gwm.masks.load_chunk import load_stills
 from gwm.media.frames import FrameList
 

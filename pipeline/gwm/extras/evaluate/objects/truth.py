@@ -8,12 +8,12 @@ from gwm.common.errors import GwmError
 from gwm.config import EvaluateConfig
 from gwm.extras.evaluate.layouts import AUTO, LAYOUTS, fitting_layouts
 from gwm.formats.dataset import kind_of
-from gwm.formats.truth.datasets import files_below, images_among, read_object_truth
-from gwm.formats.truth.files import FORMATS
-from gwm.formats.truth.objects import ObjectTruth
-from gwm.formats.truth.pairing import find_image_files
 from gwm.inputs.kinds import Source
 from gwm.io import storage
+from gwm.labels.truth.datasets import files_below, images_among, read_object_truth
+from gwm.labels.truth.files import FORMATS
+from gwm.labels.truth.objects import ObjectTruth
+from gwm.labels.truth.pairing import find_image_files
 
 
 def find_object_truth(dataset: str, data: str, classes: Sequence[str] = ()) -> ObjectTruth | None:

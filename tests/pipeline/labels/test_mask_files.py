@@ -10,7 +10,7 @@ import PIL.Image
 import pytest
 
 from gwm.common.errors import UnitError
-from gwm.formats.mask_files import decode_mask_file, read_mask_file
+from gwm.labels.mask_files import decode_mask_file, read_mask_file
 from gwm.media.pictures import voc_palette
 
 Pixels = npt.NDArray[np.generic]

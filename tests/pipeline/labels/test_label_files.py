@@ -16,12 +16,12 @@ from gwm.extras.adapt.example_files import read_examples
 from gwm.extras.evaluate.mot_files import parse_mot
 from gwm.extras.evaluate.objects.truth import find_object_truth
 from gwm.extras.evaluate.validation_images import ValidationImages
-from gwm.formats.annotations import read_annotations, read_by_label
-from gwm.formats.label_files.entries import LabelError
-from gwm.formats.truth.datasets import read_object_truth
-from gwm.formats.truth.files import read_label_file, read_yolo_file
-from gwm.formats.truth.objects import cropped_objects
-from tests.pipeline.formats.test_annotations import PATCH, write
+from gwm.labels.annotations import read_annotations, read_by_label
+from gwm.labels.label_files.entries import LabelError
+from gwm.labels.truth.datasets import read_object_truth
+from gwm.labels.truth.files import read_label_file, read_yolo_file
+from gwm.labels.truth.objects import cropped_objects
+from tests.pipeline.labels.test_annotations import PATCH, write
 
 SIZE = 96, 128
 TRIANGLE = [[10, 10], [40, 10], [40, 30]]

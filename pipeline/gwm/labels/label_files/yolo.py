@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import yaml
 
-from gwm.formats.label_files.entries import LabelError, damaged_at, shown
+from gwm.labels.label_files.entries import LabelError, damaged_at, shown
 
 YOLO_LINE = re.compile(r"\d+(?:\.0*)?(?:\s+[-+.\deE]+){4,}")
 """Matches a line of a YOLO label file: a class, then a box or the vertices of a polygon."""

@@ -9,8 +9,8 @@ import pytest
 from gwm.common.errors import GwmError
 from gwm.config import SegmentConfig
 from gwm.extras.adapt.example_files import read_examples
-from gwm.formats.truth.datasets import read_object_truth
-from gwm.formats.truth.objects import check_num_classes
+from gwm.labels.truth.datasets import read_object_truth
+from gwm.labels.truth.objects import check_num_classes
 
 SPELLINGS = {7: "red  Cell", 3: "Red cell", 9: "\uff32\uff25\uff24\xa0CELL", 5: "Käfer", 6: "ka\u0308fer"}
 

@@ -12,9 +12,9 @@ import numpy as np
 from gwm.common.console import printable
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
-from gwm.formats.truth.pictures import SAME_VIEW, Picture, image_at, likeness
 from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed
+from gwm.labels.truth.pictures import SAME_VIEW, Picture, image_at, likeness
 from gwm.media.frames import all_frames, channels_last
 from gwm.media.video import probe
 from gwm_model.images import DOWNSCALED_SIDE_PX, Image, downscaled_size

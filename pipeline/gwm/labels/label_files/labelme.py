@@ -5,7 +5,7 @@ from collections.abc import Hashable
 from functools import cached_property
 from typing import Any
 
-from gwm.formats.label_files.entries import Entry, as_key, is_set
+from gwm.labels.label_files.entries import Entry, as_key, is_set
 from gwm.media.images import Size
 
 IGNORE_LABEL = "__ignore__"

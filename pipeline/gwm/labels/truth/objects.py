@@ -12,11 +12,11 @@ from pycocotools import mask as coco
 
 from gwm.common.console import counted, printable
 from gwm.common.errors import GwmError, UnitError
-from gwm.formats.annotations import Fit, mask_of_png, mask_of_runs, points_of
-from gwm.formats.label_files.entries import label_name
 from gwm.formats.masks import encode_mask
-from gwm.formats.truth.classes import class_key, common_spellings, with_missing_ids
-from gwm.formats.truth.pictures import orientation_of, resized_mask, upright
+from gwm.labels.annotations import Fit, mask_of_png, mask_of_runs, points_of
+from gwm.labels.label_files.entries import label_name
+from gwm.labels.truth.classes import class_key, common_spellings, with_missing_ids
+from gwm.labels.truth.pictures import orientation_of, resized_mask, upright
 from gwm.media.images import Mask, Size
 from gwm_model.detector.objects import Category
 from gwm_model.images import downscaled_size

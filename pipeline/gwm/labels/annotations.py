@@ -20,18 +20,18 @@ import PIL.ImageDraw
 from pycocotools import mask as coco
 
 from gwm.common.errors import UnitError
-from gwm.formats.label_files.coco import CocoAnnotation, CocoFile, CocoImage, Polygons, Runs
-from gwm.formats.label_files.entries import LabelError, errors_of, label_name, parse_json, text_of
-from gwm.formats.label_files.labelme import (
+from gwm.formats.masks import decode_mask, encode_mask
+from gwm.io import storage
+from gwm.labels.label_files.coco import CocoAnnotation, CocoFile, CocoImage, Polygons, Runs
+from gwm.labels.label_files.entries import LabelError, errors_of, label_name, parse_json, text_of
+from gwm.labels.label_files.labelme import (
     BACKGROUND_LABEL,
     IGNORE_LABEL,
     LabelMeFile,
     LabelMeShape,
     is_labelme,
 )
-from gwm.formats.label_files.yolo import is_yolo, parse_yolo
-from gwm.formats.masks import decode_mask, encode_mask
-from gwm.io import storage
+from gwm.labels.label_files.yolo import is_yolo, parse_yolo
 from gwm.media.images import Mask, Size
 
 MOST_EXAMPLES = 200

@@ -15,15 +15,15 @@ from urllib.parse import unquote
 from gwm.common.console import printable, say_once
 from gwm.common.errors import GwmError
 from gwm.config import DecodeLimits
-from gwm.formats.label_files.coco import UPLOADED
-from gwm.formats.label_files.entries import label_name
 from gwm.formats.names import safe_key
-from gwm.formats.truth.frame_numbers import check_frame_number
-from gwm.formats.truth.pictures import SAME_PICTURE, SAME_VIEW, Picture, bare_name, likeness
-from gwm.formats.truth.splits import are_disjoint, split_named
 from gwm.inputs.kinds import VIDEO_SUFFIXES, Source, member_at, suffix_of
 from gwm.inputs.sources import frame_urls
 from gwm.io import storage
+from gwm.labels.label_files.coco import UPLOADED
+from gwm.labels.label_files.entries import label_name
+from gwm.labels.truth.frame_numbers import check_frame_number
+from gwm.labels.truth.pictures import SAME_PICTURE, SAME_VIEW, Picture, bare_name, likeness
+from gwm.labels.truth.splits import are_disjoint, split_named
 from gwm_model.images import anchor_positions
 
 ROBOFLOW = re.compile(r"(?:_([A-Za-z][A-Za-z0-9]{1,3}))?\.rf\.[0-9A-Za-z]+(?:\.\w+)?$")

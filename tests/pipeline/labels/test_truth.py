@@ -10,13 +10,13 @@ import pytest
 from gwm.common.errors import GwmError
 from gwm.config import DecodeLimits
 from gwm.extras.adapt.example_files import read_example_masks
-from gwm.formats.truth.datasets import read_object_truth
-from gwm.formats.truth.pairing import Pairing
-from gwm.formats.truth.splits import TO_SCORE, TO_TRAIN
 from gwm.inputs.kinds import Source
 from gwm.inputs.sources import find_images
+from gwm.labels.truth.datasets import read_object_truth
+from gwm.labels.truth.pairing import Pairing
+from gwm.labels.truth.splits import TO_SCORE, TO_TRAIN
 from tests.pipeline.extras.evaluate.test_datasets import BOX, coco, labelme, read, voc, yolo
-from tests.pipeline.formats.test_annotations import (
+from tests.pipeline.labels.test_annotations import (
     CORNERS,
     POLYGON,
     assert_examples,

@@ -10,9 +10,11 @@ import numpy as np
 from pycocotools import mask as coco
 
 from gwm.common.console import counted, say_once
-from gwm.formats.label_files.coco import CocoAnnotation, CocoFile, Polygons, Runs
-from gwm.formats.label_files.entries import LabelError, errors_of, label_name, parse_json, text_of
-from gwm.formats.label_files.labelme import (
+from gwm.formats.rle import run_lengths
+from gwm.io import storage
+from gwm.labels.label_files.coco import CocoAnnotation, CocoFile, Polygons, Runs
+from gwm.labels.label_files.entries import LabelError, errors_of, label_name, parse_json, text_of
+from gwm.labels.label_files.labelme import (
     BACKGROUND_LABEL,
     BOX_SHAPES,
     IGNORE_LABEL,
@@ -20,12 +22,10 @@ from gwm.formats.label_files.labelme import (
     LabelMeShape,
     is_labelme,
 )
-from gwm.formats.label_files.voc import VocFile, parse_voc
-from gwm.formats.label_files.yolo import YoloLine, parse_yolo
-from gwm.formats.rle import run_lengths
-from gwm.formats.truth.classes import ids_by_name
-from gwm.formats.truth.objects import ImageObjects, ObjectTruth, TrueObject, box_around, corners_of
-from gwm.io import storage
+from gwm.labels.label_files.voc import VocFile, parse_voc
+from gwm.labels.label_files.yolo import YoloLine, parse_yolo
+from gwm.labels.truth.classes import ids_by_name
+from gwm.labels.truth.objects import ImageObjects, ObjectTruth, TrueObject, box_around, corners_of
 from gwm.media.images import Size
 
 COCO = "coco"

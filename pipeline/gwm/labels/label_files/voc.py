@@ -4,8 +4,8 @@ import re
 from typing import NamedTuple
 from xml.etree import ElementTree
 
-from gwm.formats.label_files.coco import MIN_POLYGON_NUMBERS, Polygons
-from gwm.formats.label_files.entries import Entry, LabelError, damaged_at, is_set
+from gwm.labels.label_files.coco import MIN_POLYGON_NUMBERS, Polygons
+from gwm.labels.label_files.entries import Entry, LabelError, damaged_at, is_set
 from gwm.media.images import Size
 
 EDGES = ("xmin", "ymin", "xmax", "ymax")

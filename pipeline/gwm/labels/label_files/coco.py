@@ -8,8 +8,8 @@ from urllib.parse import unquote
 
 from pycocotools import mask as coco
 
-from gwm.formats.label_files.entries import Entry, LabelError, as_key, is_set, label_name
 from gwm.formats.rle import run_lengths
+from gwm.labels.label_files.entries import Entry, LabelError, as_key, is_set, label_name
 from gwm.media.images import Size
 
 UPLOADED = re.compile(r"(?<![^/])[0-9a-f]{8}(-|__)(?=[^/]+$)")

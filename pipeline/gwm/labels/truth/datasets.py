@@ -14,16 +14,16 @@ import numpy as np
 
 from gwm.common.console import say_once
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
-from gwm.formats.label_files.entries import errors_of, label_name, text_of
-from gwm.formats.label_files.yolo import YOLO_LINE, parse_data_yaml, parse_obj_data
-from gwm.formats.truth.classes import ids_by_name
-from gwm.formats.truth.files import COCO, FORMATS, LABELME, VOC, YOLO, read_label_file, read_yolo_file
-from gwm.formats.truth.objects import ImageObjects, ObjectTruth, TrueObject
-from gwm.formats.truth.pairing import ROBOFLOW
-from gwm.formats.truth.splits import TO_SCORE, choose_split, split_in_path, split_named
 from gwm.inputs.kinds import IMAGE_SUFFIXES, SIDE_FILES, suffix_of
 from gwm.io import storage
 from gwm.io.listing import in_order
+from gwm.labels.label_files.entries import errors_of, label_name, text_of
+from gwm.labels.label_files.yolo import YOLO_LINE, parse_data_yaml, parse_obj_data
+from gwm.labels.truth.classes import ids_by_name
+from gwm.labels.truth.files import COCO, FORMATS, LABELME, VOC, YOLO, read_label_file, read_yolo_file
+from gwm.labels.truth.objects import ImageObjects, ObjectTruth, TrueObject
+from gwm.labels.truth.pairing import ROBOFLOW
+from gwm.labels.truth.splits import TO_SCORE, choose_split, split_in_path, split_named
 
 DESCRIPTIONS = ("data.yaml", "data.yml", "dataset.yaml", "obj.data")
 CLASS_LISTS = ("classes.txt", "obj.names", "_darknet.labels", "labels/classes.txt")
