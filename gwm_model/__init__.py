@@ -25,6 +25,11 @@ if TYPE_CHECKING:
     from gwm_model.learning.objective import motion_loss
     from gwm_model.networks.segmenter import Segmenter, load_segmenter, save_segmenter
 
+# These libraries send telemetry unless a variable is set when they are imported. Every process that runs any code of
+# gwm imports this package first.
+os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")  # ONNX Runtime
+os.environ.setdefault("HF_HUB_DISABLE_TELEMETRY", "1")  # the client of the Hugging Face hub
+
 IMPORTED_BY_PID = os.getpid()
 """The id of the process that imported this package; a process with another id inherited it through a fork."""
 

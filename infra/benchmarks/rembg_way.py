@@ -1,7 +1,10 @@
 """What rembg does with a folder of photographs, written anew: python rembg_way.py NETWORK.onnx PHOTOS OUTPUT."""
 
+import os
 import sys
 from pathlib import Path
+
+os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")  # as gwm does, which this program does not import
 
 import numpy as np
 import onnxruntime

@@ -19,6 +19,9 @@ RUN apt-get update \
     && echo 'PATH=/opt/gwm/bin:$PATH' > /etc/profile.d/gwm.sh # login shells, as of `ray up`, begin with a PATH of their own
 ENV PATH=/opt/gwm/bin:$PATH \
     PYTHONUNBUFFERED=1 \
+    HF_HUB_DISABLE_TELEMETRY=1 \
+    MLFLOW_DISABLE_TELEMETRY=true \
+    ORT_DISABLE_TELEMETRY=1 \
     RAY_USAGE_STATS_ENABLED=0
 
 # Dependencies change seldom: a layer of their own, from pyproject.toml's list in the tested versions.
