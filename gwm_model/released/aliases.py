@@ -265,7 +265,8 @@ NAMES = {
         **_moved(
             "gwm.media.ffmpeg.index", "EARLY_FRAME_S SLOWEST_BYTES_PER_S UNTIMED_CONTAINERS kept_frames"
         ),
-        **_moved("gwm.media.ffmpeg.pixels", "EXACT FULL_CHROMA HD_LINES UNNAMED_COLOURS"),
+        **_moved("gwm.media.ffmpeg.pixels", "EXACT FULL_CHROMA HD_LINES"),
+        **_moved("gwm.released", "UNNAMED_COLOURS"),
     },
     "gwm.engine.executor": {
         "MOST_IN_VAIN": "MAX_ROUNDS_WITHOUT_PROGRESS",

@@ -64,6 +64,8 @@ from gwm_model.released.labels import spread_labels
 
 faulty_devices = Counter[str]()
 """Shared by `run_stages` and `in_rounds`, as it was."""
+UNNAMED_COLOURS = 2
+"""FFmpeg's code for an unspecified colour matrix, AVCOL_SPC_UNSPECIFIED."""
 MAX_INDEX = 255
 """An indexed PNG has no room for more objects."""
 

@@ -15,10 +15,12 @@ from gwm.inputs.kinds import Source
 from gwm.media import video
 from gwm.media.ffmpeg import streams
 from gwm.media.ffmpeg.index import VideoIndex, kept_frames
-from gwm.media.ffmpeg.pixels import EXACT, UNNAMED_COLOURS
+from gwm.media.ffmpeg.pixels import EXACT, deep_values
 from gwm.media.frames import all_frames
 from gwm.media.video import Frames, close_video, decode_frames, fitted_size, probe
 
+UNNAMED_COLOURS = 2
+"""FFmpeg's code for an unspecified colour matrix."""
 VARIABLE_MS = np.cumsum([0] + [40, 20, 70] * 10)[:30].tolist()
 
 
@@ -156,6 +158,57 @@ def test_colours_that_a_video_does_not_name_are_those_of_its_size(tmp_path, heig
         container.mux(stream.encode())
     found = decoded(path, [0], (height_px, 64))[0].transpose(1, 2, 0)
     assert np.abs(found.astype(int) - grass).max() <= 2
+
+
+def write_tagged(path: Path, frame: av.VideoFrame, matrix: int, codec: str = "ffv1") -> None:
+    """Writes a frame's planes as they are, into a video that names this colour matrix."""
+    with av.open(str(path), "w") as container:
+        stream = container.add_stream(codec, rate=25)
+        stream.width, stream.height, stream.pix_fmt = frame.width, frame.height, frame.format.name
+        stream.codec_context.colorspace = frame.colorspace = matrix
+        container.mux(stream.encode(frame))
+        container.mux(stream.encode())
+    with av.open(str(path)) as container:
+        assert next(container.decode(video=0)).colorspace == matrix
+
+
+@pytest.mark.parametrize("pixel_format", ["yuv420p", "yuva420p", "yuv420p10le", "yuv444p16le"])
+@pytest.mark.parametrize(
+    ("tag", "height_px", "nearest"),
+    [(12, 48, 5), (13, 720, 1), (10, 48, 9), (11, 48, 9), (14, 48, 9)],
+)
+def test_a_matrix_that_ffmpeg_cannot_convert_is_read_as_the_nearest_one(
+    tmp_path, pixel_format, tag, height_px, nearest
+):
+    grass = np.full((height_px, 64, 3), (40, 160, 60), np.uint8)
+    frame = av.VideoFrame.from_ndarray(grass).reformat(format=pixel_format, dst_colorspace=nearest)
+    for matrix in (tag, nearest):
+        write_tagged(tmp_path / f"{matrix}.mkv", frame, matrix)
+    for size in ((height_px, 64), (24, 32)):
+        found, expected = (decoded(tmp_path / f"{matrix}.mkv", [0], size) for matrix in (tag, nearest))
+        assert np.array_equal(found, expected)
+    expected_values = deep_values(frame)
+    frame.colorspace = tag
+    assert np.array_equal(deep_values(frame), expected_values)
+
+
+def test_a_reserved_matrix_is_read_as_an_unnamed_one(tmp_path):
+    grass = np.full((48, 64, 3), (40, 160, 60), np.uint8)
+    write_tagged(
+        tmp_path / "a.webm", av.VideoFrame.from_ndarray(grass).reformat(format="yuv420p"), 3, "libvpx-vp9"
+    )
+    assert np.abs(decoded(tmp_path / "a.webm", [0])[0].transpose(1, 2, 0).astype(int) - grass).max() <= 3
+
+
+@pytest.mark.parametrize("pixel_format", ["yuv420p", "yuv444p10le"])
+def test_ycgco_has_its_true_colours(tmp_path, pixel_format):
+    red, green, blue = 200, 120, 40
+    luma, cg, co = (red + 2 * green + blue) / 4, (2 * green - red - blue) / 4, (red - blue) / 2
+    limited = np.rint([16 + luma * 219 / 255, 128 + cg * 224 / 255, 128 + co * 224 / 255]).astype(np.uint8)
+    frame = av.VideoFrame.from_ndarray(np.tile(limited[:, None, None], (1, 48, 64)), "yuv444p")
+    write_tagged(tmp_path / "a.mkv", frame.reformat(format=pixel_format), 8)
+    found = decoded(tmp_path / "a.mkv", [0], (24, 32))[0].transpose(1, 2, 0)
+    assert np.abs(found.astype(int) - (red, green, blue)).max() <= 2
 
 
 def test_presentation_times(make_video):

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import av
+import cv2
 import numpy as np
 import numpy.typing as npt
 from av.video.format import VideoFormat
@@ -18,9 +19,14 @@ from gwm_model.originals import Original
 from gwm_model.value_range import FAR_BEYOND
 
 HD_LINES = 720
-"""Frames with an unspecified colour space are read as BT.709 from this height on, and as SD below it."""
-UNNAMED_COLOURS = 2
-"""FFmpeg's code for an unspecified colour space, AVCOL_SPC_UNSPECIFIED."""
+"""Frames whose colour matrix is unspecified or unknown are read as BT.709 from this height on, and as SD below it."""
+CONVERTED_MATRICES = (0, 1, 4, 5, 6, 7, 9)
+"""The colour matrices, by their numbers in ITU-T H.273, that FFmpeg's scaler converts. It refuses most others."""
+WIDE_GAMUT_MATRICES = (10, 11, 14, 15)
+"""BT.2020 with constant luminance, SMPTE 2085, ICtCp and IPT-C2, for which BT.2020 is the nearest converted one."""
+YCGCO_MATRIX = 8
+YCGCO_TO_RGB = np.array([[1, -1, 1, 0], [1, 1, 0, -128], [1, -1, -1, 256]], np.float32)
+"""The affine map from full-range Y, Cg and Co of 8 bits, whose chroma is centred on 128, to red, green and blue."""
 FULL_CHROMA = Interpolation.FULL_CHR_H_INT | Interpolation.FULL_CHR_H_INP
 EXACT = Interpolation.ACCURATE_RND | Interpolation.BITEXACT | FULL_CHROMA
 """Scaler flags that give identical pixels on every CPU, closer to a true area average than the default."""
@@ -45,13 +51,37 @@ def is_deep(pixels: VideoFormat) -> bool:
     return not any(part.is_alpha for part in parts) and parts[0].bits > (8 if len(parts) == 1 else 15)
 
 
+def _matrix_of(frame: VideoFrame) -> Colorspace | None:
+    """Returns the colour matrix with which FFmpeg's scaler is to read a frame, or None for the frame's own."""
+    if frame.colorspace in CONVERTED_MATRICES:
+        return None
+    if frame.colorspace in WIDE_GAMUT_MATRICES:
+        return Colorspace.BT2020
+    return Colorspace.ITU709 if frame.height >= HD_LINES else Colorspace.ITU601
+
+
+def _from_ycgco(frame: VideoFrame) -> VideoFrame:
+    """Converts a YCgCo frame to RGB. No matrix of the scaler is near it, so the scaler only unpacks its planes."""
+    planes = frame.reformat(
+        format="yuv444p",
+        src_colorspace=Colorspace.DEFAULT,
+        dst_colorspace=Colorspace.DEFAULT,
+        dst_color_range=ColorRange.JPEG,
+        interpolation=Interpolation.BICUBIC | EXACT,
+        threads=1,
+    ).planes
+    return VideoFrame.from_ndarray(cv2.transform(np.dstack([*map(_as_array, planes)]), YCGCO_TO_RGB))
+
+
 def deep_values(frame: VideoFrame) -> npt.NDArray[Any]:
     """Returns the stored values of a high-bit-depth (`is_deep`) frame, as [H, W] or [H, W, 3]."""
     parts, whole = frame.format.components, ColorRange.JPEG
     if frame.format.name.startswith(("grayf32", "gbrpf32")):
         return frame.to_ndarray()
     name = "gray16le" if len(parts) == 1 else "rgb48le"
-    wide = frame.reformat(format=name, src_color_range=whole, dst_color_range=whole, threads=1)
+    wide = frame.reformat(
+        format=name, src_colorspace=_matrix_of(frame), src_color_range=whole, dst_color_range=whole, threads=1
+    )
     return np.asarray(wide.to_ndarray(), np.uint16) >> max(0, 16 - parts[0].bits)
 
 
@@ -84,10 +114,11 @@ def upright(
     turns = quarter_turns(frame)
     if value_range and is_deep(frame.format):
         frame = _in_8_bits(frame, *value_range)
+    elif frame.colorspace == YCGCO_MATRIX and frame.format.name.startswith("yuv") and not has_alpha:
+        frame = _from_ycgco(frame)
     height, width = (width_px, height_px) if turns % 2 else (height_px, width_px)
     shrinks = height < frame.height and width < frame.width
     kernel = Interpolation.AREA if shrinks else Interpolation.BICUBIC  # at equal size, chroma still grows
-    is_unnamed_hd = frame.colorspace == UNNAMED_COLOURS and frame.height >= HD_LINES
     if channels == 4 or has_alpha:
         pixel_format = "rgba"
     elif (height, width) == (frame.height, frame.width) and frame.format.name in SAME_AS_PLANES:
@@ -99,7 +130,7 @@ def upright(
         width,
         height,
         pixel_format,
-        src_colorspace=Colorspace.ITU709 if is_unnamed_hd else None,
+        src_colorspace=_matrix_of(frame),
         interpolation=kernel | EXACT,
         threads=1,
     )
