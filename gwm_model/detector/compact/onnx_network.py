@@ -3,6 +3,7 @@
 The graph is written layer by layer, because tracing it with torch would take several seconds in every process.
 """
 
+import re
 from copy import deepcopy
 from threading import Lock
 from typing import Any
@@ -22,8 +23,10 @@ from gwm_model.detector.compact.scale import MULTIPLE_PX
 OPSET = 17
 IR_VERSION = 8
 """Both are old enough for most runtimes."""
-ERRORS_ONLY = 3
-"""A log level of ONNX Runtime."""
+FATAL_ONLY = 4
+"""A log level of ONNX Runtime, which would otherwise print each error that it raises."""
+NO_MEMORY = re.compile(r"Failed to allocate memory|bad[_ ]alloc")
+"""What ONNX Runtime says when memory runs out. Its errors have no class for that."""
 
 _opening = Lock()
 
@@ -148,12 +151,16 @@ class OnnxNetwork:
         return {"_graphs": self._graphs, "_sessions": {}}
 
     def __call__(self, images: Shaped[Tensor, "B 3 H W"]) -> Cells:
-        """Predicts the cells of a batch."""
+        """Predicts the cells of a batch. Raises MemoryError if memory runs out."""
         pixels = np.ascontiguousarray(images.numpy()).astype(np.float32, copy=False)
         halves_evenly = all(side % MULTIPLE_PX == 0 for side in images.shape[2:])
-        output, embedding = self._session(halves_evenly, torch.get_num_threads()).run(
-            None, {"pixels": pixels}
-        )
+        try:
+            session = self._session(halves_evenly, torch.get_num_threads())
+            output, embedding = session.run(None, {"pixels": pixels})
+        except Exception as error:
+            if NO_MEMORY.search(str(error)):
+                raise MemoryError("ONNX Runtime can't allocate memory") from error
+            raise
         return as_cells(torch.from_numpy(output), torch.from_numpy(embedding))
 
     def _session(self, halves_evenly: bool, num_threads: int) -> onnxruntime.InferenceSession:
@@ -162,7 +169,7 @@ class OnnxNetwork:
             if key not in self._sessions:
                 options = onnxruntime.SessionOptions()
                 options.intra_op_num_threads = num_threads
-                options.log_severity_level = ERRORS_ONLY
+                options.log_severity_level = FATAL_ONLY
                 # A block that is planned for each shape of input is no faster, and costs a large image another GiB.
                 options.enable_mem_pattern = False
                 # Threads that spin between images would take the cores from decoding and masks.

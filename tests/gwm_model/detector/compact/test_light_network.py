@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import torch
 
+from gwm_model.detector.compact import onnx_network
 from gwm_model.detector.compact.augmentation import randomly_mirrored
 from gwm_model.detector.compact.boxes import as_maps
 from gwm_model.detector.compact.calibration import threshold_from_examples
@@ -106,6 +107,19 @@ def test_the_margin_of_a_window_covers_the_receptive_field(detector: CompactDete
     (gradient,) = torch.autograd.grad(scores.sum(), pixels)
     columns = gradient.abs().sum((0, 1, 2)).nonzero()
     assert RESNET.margin_px - 16 < max(256 - columns.min(), columns.max() - 271) <= LIGHT.margin_px
+
+
+def test_onnx_runtimes_lack_of_memory_is_a_memory_error(
+    detector: CompactDetector, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    def write_huge_network(graph: onnx_network.GraphWriter, *_: object, **__: object) -> tuple[str, str]:
+        huge = graph.node("Expand", "pixels", graph.constant(torch.tensor([2**40, 1, 1, 1])))
+        return huge, huge
+
+    monkeypatch.setattr(onnx_network, "write_network", write_huge_network)
+    with pytest.raises(MemoryError):
+        onnx_network.OnnxNetwork(detector.network)(torch.zeros(1, 3, 16, 16))
+    assert not capfd.readouterr().err
 
 
 def test_torch_takes_over_on_other_devices_and_without_onnx_runtime(
