@@ -26,6 +26,10 @@ T = TypeVar("T")
 
 SECONDS_BETWEEN_SUMS = 5.0
 """The interval at which totals are sent to MLflow, which could not take a value for each of a million units."""
+NO_TOTALS = dict.fromkeys(
+    ("rows", "bytes", "errors", "units_done", "units_skipped", "units_quarantined"), 0.0
+)
+"""Totals of zero are sent too, or MLflow would go on showing those of an earlier run."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -107,7 +111,7 @@ class JobRun:
 
     def _send_sums(self) -> None:
         if self.is_main:
-            self.logger.log_metrics(self.totals.metrics(), step=self.totals.units.total())
+            self.logger.log_totals(NO_TOTALS | self.totals.metrics(), step=self.totals.units.total())
 
     def sum_up(self) -> dict[str, Any]:
         """Returns, for summary.json, the `bytes` written, counts of omitted inputs, and totals over all shards."""

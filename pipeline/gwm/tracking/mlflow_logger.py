@@ -149,6 +149,11 @@ class MlflowLogger:
                 )
             )
 
+    def log_totals(self, totals: Mapping[str, float], step: int) -> None:
+        """Logs a job's totals so far, which take the place of those of any earlier command in the same run."""
+        now_ms = int(time.time() * 1000)
+        self._put(lambda run: run.log_totals(totals, step, now_ms))
+
     def log_bottleneck(self, summary: Mapping[str, Any]) -> None:
         """Logs the stages' utilisation and prints the advice on the bottleneck, if the job's summary has them."""
         if "bottleneck" in summary:

@@ -37,20 +37,26 @@ REQUIREMENTS = (
     "imagecodecs",
     "jaxtyping",
     "numpy",
+    "onnx",
+    "onnxruntime",
     "opencv-python-headless",
+    "pillow",
     "pillow-heif",
     "pyarrow",
     "pycocotools",
     "pydantic",
     "pyyaml",
+    "rich",
     "safetensors",
     "scipy",
     "tifffile",
     "timm",
     "torch",
     "torchvision",
+    "transformers",
 )
-"""The packages that a served model imports, directly or not, besides `gwm` and `gwm_model`."""
+"""The packages that a served model imports, directly or not, besides `gwm` and `gwm_model`. Without the two of ONNX,
+a light detector would fall back to torch, which is much slower."""
 
 
 def served_values() -> dict[str, Scalar]:

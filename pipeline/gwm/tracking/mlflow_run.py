@@ -23,6 +23,8 @@ LONGEST_TAG = 5000
 METRICS_IN_BATCH = 1000
 PARAMS_IN_BATCH = 100
 DEFAULT_EXPERIMENT = "gwm"
+LATEST = "gwm.latest."
+"""MLflow never changes a parameter. So an option that a rerun has changed gets a tag, whose name begins with this."""
 EXPERIMENT_NAME_VARIABLE = "MLFLOW_EXPERIMENT_NAME"
 EXPERIMENT_ID_VARIABLE = "MLFLOW_EXPERIMENT_ID"
 UNKNOWN_ID_ERRORS = ("RESOURCE_DOES_NOT_EXIST", "INVALID_PARAMETER_VALUE")
@@ -141,6 +143,8 @@ class MlflowRun:
 
     def __init__(self, description: RunDescription) -> None:
         self._logged_step = -1
+        self._totals_step: int | None = None
+        """The highest step at which this or an earlier command has logged totals; None until it is needed."""
         self.uri = description.uri
         self._model_id: str | None = None
         self._monitor: Any = None
@@ -166,6 +170,21 @@ class MlflowRun:
         ]
         for start in range(0, len(metrics), METRICS_IN_BATCH):
             self.client.log_batch(self.run_id, metrics=metrics[start : start + METRICS_IN_BATCH])
+
+    def log_totals(self, totals: Mapping[str, float], step: int, timestamp_ms: int) -> None:
+        """Sends a job's totals at no lower step than any before, because MLflow shows those of the highest step."""
+        if self._totals_step is None:
+            earlier = self.client.get_metric_history(self.run_id, next(iter(totals)))
+            self._totals_step = max((metric.step for metric in earlier), default=0)
+        self._totals_step = step = max(step, self._totals_step)
+        self.log_metrics(
+            [
+                MetricValue(
+                    name=name, value=value, step=step, timestamp_ms=timestamp_ms, is_of_training=False
+                )
+                for name, value in totals.items()
+            ]
+        )
 
     def set_tags(self, tags: Mapping[str, str]) -> None:
         """Sets or replaces tags."""
@@ -221,12 +240,25 @@ class MlflowRun:
         else:
             self.client.update_run(run.info.run_id, status="RUNNING")
             self._logged_step = int(run.data.metrics.get("step", -1))
-        # Parameters never change in MLflow; a resumed run keeps the first ones.
+            self._tag_changes(run, description)
         known = run.data.params
         self._log_params(
             run.info.run_id, {key: value for key, value in description.params.items() if key not in known}
         )
         return str(run.info.run_id)
+
+    def _tag_changes(self, run: Any, description: RunDescription) -> None:
+        """Tags a continued run with this version of gwm, and with exactly those options that differ from its own."""
+        changed = {
+            LATEST + key: without_secrets(value)[:LONGEST_TAG]
+            for key, value in description.params.items()
+            if key in run.data.params and run.data.params[key] != value[:LONGEST_PARAM]
+        }
+        for name in run.data.tags:
+            if name.startswith(LATEST) and name not in changed:
+                self.client.delete_tag(run.info.run_id, name)
+        for name, value in (changed | {"gwm.version": description.version}).items():
+            self.client.set_tag(run.info.run_id, name, value)
 
     def _experiment_id(self, description: RunDescription) -> str:
         """Returns the ID of the run's experiment. Raises GwmError if that experiment cannot take the run."""

@@ -48,7 +48,7 @@ class Seen:
     ) -> None:
         self.rounds, self.logged = list(rounds), list[dict[str, float]]()
         logger = SimpleNamespace(
-            log_metrics=lambda metrics, step: self.logged.append({**metrics, "step": step})
+            log_totals=lambda metrics, step: self.logged.append({**metrics, "step": step})
         )
         progress = SimpleNamespace(
             reach=lambda done, **_: None, forget=lambda name: None, counted=lambda totals, inputs: inputs

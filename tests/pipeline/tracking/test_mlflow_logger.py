@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from mlflow import MlflowClient
 
+from gwm.cli.main import main
 from gwm.common.fingerprint import digest
 from gwm.config import PrepareConfig, TrackingConfig
 from gwm.engine.job import Job
@@ -135,6 +136,32 @@ def test_a_server_takes_many_values_and_pictures(
     images = [file.path for file in client.list_artifacts(run.info.run_id, "images")]
     shown = [re.findall(r"regions\Wstep\W(\d+)", path) for path in images if path.endswith(".png")]
     assert sorted(shown) == [["10"], ["20"]]
+
+
+def test_a_run_shows_the_options_and_totals_of_the_latest_command(
+    mlflow_server: str, make_video: Any, tmp_path: Path, without_ray: None
+) -> None:
+    videos, output = make_video("a.mp4", num_frames=4).parent, str(tmp_path / "flow")
+
+    def prepare(*options: str) -> Any:
+        words = "estimate_flow.estimator=dis", f"tracking.uri={mlflow_server}", *options
+        main(["prepare", str(videos), output, *words])
+        (run,) = runs(mlflow_server, output)
+        return run.data
+
+    def changed(run: Any) -> dict[str, str]:
+        return {name: value for name, value in run.tags.items() if name.startswith("gwm.latest.")}
+
+    (videos / "broken.mp4").write_bytes(b"no video")
+    first = prepare()
+    assert (first.metrics["units_done"], first.metrics["units_quarantined"], changed(first)) == (1, 1, {})
+
+    (videos / "broken.mp4").unlink()
+    second = prepare("retry_quarantined=true")
+    assert changed(second) == {"gwm.latest.retry_quarantined": "True"}
+    totals = [second.metrics[name] for name in ("rows", "units_done", "units_skipped", "units_quarantined")]
+    assert totals == [0, 0, 1, 0]
+    assert changed(prepare()) == {}
 
 
 def test_an_outage_in_the_middle_loses_entries_not_the_job(

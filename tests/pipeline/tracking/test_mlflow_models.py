@@ -7,15 +7,18 @@ import shutil
 import sys
 import uuid
 from dataclasses import dataclass, replace
+from importlib import metadata
 from pathlib import Path
 from typing import Any
 
 import cv2
+import grimp
 import mlflow
 import pyarrow.parquet as pq
 import pytest
 from mlflow.pyfunc import scoring_server
 from mlflow.store.artifact.s3_artifact_repo import _cached_get_s3_client
+from packaging.utils import canonicalize_name
 
 from gwm.cli import dry_run
 from gwm.cli.final_summary import result_lines
@@ -118,6 +121,20 @@ def test_mlflow_loads_the_model_and_it_segments(
     assert not [name for name in files if name.endswith((".pkl", ".pickle", ".pt", ".bin"))]
     pins = dict(line.split("==") for line in (tmp_path / "requirements.txt").read_text().splitlines())
     assert pins.keys() == {"mlflow", *REQUIREMENTS}
+
+
+def test_the_requirements_have_every_package_that_a_served_model_can_import() -> None:
+    imports = grimp.build_graph(
+        "gwm", "gwm_model", include_external_packages=True, exclude_type_checking_imports=True, cache_dir=None
+    )
+    reached = imports.find_upstream_modules("gwm.extras.serve.served_model")
+    of_storage = {"aiohttp", "botocore", "s3fs", "yarl"}  # the model gets its images as bytes
+    of_extras = {"pydensecrf", "sklearn"}
+    distributions = metadata.packages_distributions()
+    required = {canonicalize_name(name) for name in ("mlflow", *REQUIREMENTS)}
+    for module in reached - sys.stdlib_module_names - of_storage - of_extras:
+        if not module.startswith("gwm"):
+            assert required & {*map(canonicalize_name, distributions[module])}, module
 
 
 def test_a_name_is_copied_into_the_output_by_version(
