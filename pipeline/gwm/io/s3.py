@@ -5,6 +5,7 @@ that, so if it breaks off, `storage.py` reads it again.
 """
 
 import time
+from contextlib import suppress
 from datetime import datetime
 from typing import Any
 from xml.etree import ElementTree
@@ -44,6 +45,41 @@ class PatientS3(s3fs.S3FileSystem):  # type: ignore[misc]
 
     def mkdir(self, path: str, **_: Any) -> None:
         """Does nothing: a bucket has no folders, and s3fs would create a missing bucket."""
+
+    async def _info(self, path: str, *given: Any, **named: Any) -> Any:
+        """Describes a file or a folder, also under a policy that grants only a prefix.
+
+        s3fs first asks for an object with the folder's name, which lies outside that prefix. A server may also refuse
+        to say that an object inside it is missing. In both cases, a listing tells what is there.
+        """
+        try:
+            return await super()._info(path, *given, **named)
+        except PermissionError:
+            bucket, key, _ = self.split_path(self._strip_protocol(path))
+            if not key or await self._is_listed(bucket, key):
+                raise
+        if await self._first_key(bucket, f"{key}/") is None:
+            raise FileNotFoundError(path)
+        return {"name": f"{bucket}/{key}", "type": "directory", "size": 0}
+
+    async def _cat_file(self, path: str, *given: Any, **named: Any) -> Any:
+        """Reads a file. One that is missing raises FileNotFoundError, even if the server only denies access to it."""
+        try:
+            return await super()._cat_file(path, *given, **named)
+        except PermissionError:
+            with suppress(PermissionError):
+                await self._info(path)
+            raise
+
+    async def _is_listed(self, bucket: str, key: str) -> bool:
+        """Whether a listing shows this object. It is denied for the name of a granted prefix."""
+        with suppress(PermissionError):
+            return await self._first_key(bucket, key) == key
+        return False
+
+    async def _first_key(self, bucket: str, prefix: str) -> str | None:
+        page = await self._call_s3("list_objects_v2", Bucket=bucket, Prefix=prefix, MaxKeys=1)
+        return next((str(entry["Key"]) for entry in page.get("Contents", ())), None)
 
 
 def _parse_keys(response_dict: dict[str, Any], customized_response_dict: dict[str, Any], **_: Any) -> None:
