@@ -33,6 +33,7 @@ from gwm.formats.rle import tight_box
 from gwm.inputs.columns import KEY, column_of
 from gwm.inputs.files import is_nameless, shown
 from gwm.inputs.kinds import TIFF_SUFFIXES, VIDEO_SUFFIXES, Member, Source, is_web, member_at, suffix_of
+from gwm.inputs.legacy_names import escaped, input_url
 from gwm.inputs.lists import name_today
 from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.search import input_root
@@ -229,7 +230,7 @@ class Inputs:
             return [source]
         if self._is_video_file(rows[0]):
             return [frame_path(row) for row in rows]
-        names = [url.rsplit("/", 1)[-1] for url in self._frame_urls(rows)]
+        names = [escaped(url.rsplit("/", 1)[-1]) for url in self._frame_urls(rows)]
         return [f"{source}/{name}" for name in names]
 
     def jpegs(self, rows: Sequence[MaskRow]) -> Iterator[bytes]:
@@ -296,8 +297,8 @@ class Inputs:
             listed = self._listed.get(name) or self._listed.get(name_today(name))
             # A name that has left its list is no path of this machine.
             return listed or (self._prefix + name if self._prefix else with_mark(REFUSED, name))
-        url = storage.follow(self._root, name)
-        if self._root.rsplit("/", 1)[-1] == name and not storage.exists(url):
+        url = input_url(self._root, name)
+        if escaped(self._root.rsplit("/", 1)[-1]) == name and not storage.exists(url):
             return self._root
         return url
 

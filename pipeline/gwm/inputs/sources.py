@@ -6,7 +6,7 @@ from dataclasses import replace
 from itertools import islice
 from typing import Any, Generic, TypeVar
 
-from gwm.common.console import ANYWHERE, printable, say_once, split_mark, with_mark, without_secrets
+from gwm.common.console import ANYWHERE, say_once, split_mark, with_mark, without_secrets
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
 from gwm.inputs.files import frames_in_archive, read_contents
@@ -16,6 +16,7 @@ from gwm.inputs.kinds import (
     is_web,
     member_at,
 )
+from gwm.inputs.legacy_names import escaped
 from gwm.inputs.metadata_files import NOT_COPIED, described_members
 from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.search import (
@@ -96,8 +97,8 @@ def _find(spec: str, root: str | None, search: "Search") -> Iterator[Source]:
     spec = with_mark(ANYWHERE, spec) if search.limits.trust_lists and is_web(spec) else spec
     other_root = root if root and root != input_root(spec) else None
     images, source = search.images, None
-    for source in map(_escaped, search.sources(spec)):
-        named = _named_from(other_root, source) if other_root else source
+    for source in search.sources(spec):
+        named = _escaped(_named_from(other_root, source) if other_root else source)
         if search.all_resolutions and named.kind == "archive":
             named = replace(named, has_all_resolutions=True)
         yield named
@@ -198,9 +199,6 @@ def frame_urls(source: Source) -> list[str]:
 
 
 def _escaped(source: Source) -> Source:
-    """Escapes a name that is not UTF-8, which a row cannot hold; the file is found by its URL."""
-    try:
-        source.name.encode()
-    except UnicodeEncodeError:
-        return replace(source, name=printable(source.name))
-    return source
+    """Escapes a name that is not UTF-8, which a row cannot hold."""
+    name = escaped(source.name)
+    return source if name == source.name else replace(source, name=name)

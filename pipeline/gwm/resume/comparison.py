@@ -13,6 +13,7 @@ from gwm.formats.input_index import Held, Manifest, Places
 from gwm.formats.manifest import ShardEntry
 from gwm.inputs.files import present
 from gwm.inputs.kinds import Source
+from gwm.inputs.legacy_names import escaped
 from gwm.inputs.sources import frame_urls
 from gwm.io import storage
 
@@ -21,8 +22,8 @@ Outdated = Literal["replaced", "repeated"]
 
 
 def name_below(url: str, root: str) -> str:
-    """Returns an input's path relative to the input folder, or the folder's name if that is the input."""
-    return posixpath.basename(root) if url == root else storage.path_from(url, root)
+    """Returns an input's name: its path relative to the input folder, or the folder's name if that is the input."""
+    return escaped(posixpath.basename(root) if url == root else storage.path_from(url, root))
 
 
 def was_video(manifest: Manifest, root: str, folder: str, pictures: Sequence[str]) -> bool | None:

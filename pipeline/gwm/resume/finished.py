@@ -11,6 +11,7 @@ from gwm.formats.manifest import READERS, ShardEntry, checked_url, checked_urls,
 from gwm.formats.names import delete_image_files
 from gwm.formats.side_files import SideFiles
 from gwm.inputs.kinds import KINDS, MISSING, Source, is_web, suffix_of
+from gwm.inputs.legacy_names import input_url
 from gwm.inputs.lists import name_today
 from gwm.inputs.web import is_signed, public_url
 from gwm.io import storage
@@ -160,7 +161,7 @@ class FinishedInputs:
         """Whether a video of an earlier run is a folder, all of whose frames are still images of this job."""
         if self._frames is not False or suffix_of(video) in KINDS:
             return False
-        root, url = self._dataset.root, storage.follow(self._dataset.root, video)
+        root, url = self._dataset.root, input_url(self._dataset.root, video)
         is_root = video == name_below(root, root) and not storage.exists(url)
         names = self._comparison.frame_names(Source(url=root if is_root else url, name=video, kind="frames"))
         return bool(names) and not self.findings.has_list and all(map(is_named, names))

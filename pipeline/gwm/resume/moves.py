@@ -21,6 +21,7 @@ from gwm.formats.record import INPUTS, DatasetRecord, read_record, update_record
 from gwm.inputs.checksums import UNKNOWN, checksum
 from gwm.inputs.files import READ_AT_ONCE, present, with_size
 from gwm.inputs.kinds import Source, is_web
+from gwm.inputs.legacy_names import input_url
 from gwm.inputs.search import input_root
 from gwm.inputs.sources import find_images, matched_by
 from gwm.io import storage
@@ -50,7 +51,7 @@ def follow_move(
 
     is_named, names = matched_by(spec), _some_names(known)
     for root in dict.fromkeys(_places_near(folder, output.root)):
-        pairs = [(name, url) for name in names if is_named(url := storage.follow(root, name))]
+        pairs = [(name, url) for name in names if is_named(url := input_url(root, name))]
         if root == folder:
             with suppress(GwmError):
                 listed = islice(find_images(spec, frames=was_video, archives=True, limits=limits), NUM_LISTED)
@@ -78,7 +79,7 @@ def with_inputs_nearby(output: Dataset) -> Dataset:
     roots = [root for root in dict.fromkeys(_places_near(output.url, output.root)) if _is_there(root)]
     known = Manifest(rows=output.rows() if roots else ())
     for root in roots:
-        if _are_same([(name, storage.follow(root, name)) for name in _some_names(known)], known, output.root):
+        if _are_same([(name, input_url(root, name)) for name in _some_names(known)], known, output.root):
             return _moved(output, root)
     return output
 
@@ -197,7 +198,7 @@ def _is_same(name: str, url: str, known: Manifest, former_root: str) -> bool | N
     source = Source(url=url, name=name, kind="frames" if storage.is_folder(url) else "video")
     if not known.current(source if source.kind == "frames" else with_size(source)):
         return False
-    expected, former = known.checksum_of(name), storage.follow(former_root, name)
+    expected, former = known.checksum_of(name), input_url(former_root, name)
     if expected == UNKNOWN and storage.is_local(former) and _is_there(former):  # an earlier version kept none
         expected = checksum(replace(source, url=former))
     return expected in (UNKNOWN, checksum(source))

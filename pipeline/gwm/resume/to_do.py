@@ -20,10 +20,10 @@ from gwm.formats.side_files import SideFiles
 from gwm.inputs.columns import type_of
 from gwm.inputs.files import with_size
 from gwm.inputs.kinds import Kind, Source, is_web
+from gwm.inputs.legacy_names import input_url
 from gwm.inputs.lists import listed_name
 from gwm.inputs.search import input_root
 from gwm.inputs.sources import find_images, matched_by, say_repeated_keys, unpacked
-from gwm.io import storage
 from gwm.media.runs import WINDOW_CHUNKS
 from gwm.resume.comparison import was_video
 from gwm.resume.finished import Findings, FinishedInputs
@@ -322,7 +322,7 @@ class JobInputs:
             has_query = is_web(self.spec) and "?" in self.spec
             return (lambda _: True) if is_own and not has_query else matched_by(self.spec)
 
-        return lambda name: matches()(storage.follow(dataset.root, name))
+        return lambda name: matches()(input_url(dataset.root, name))
 
     def _say(self, found: Findings, dataset: Dataset) -> None:
         """Says what is out of date in the output, or may be, and stays so."""

@@ -13,6 +13,7 @@ from gwm.common.errors import UnitError, as_gwm_error
 from gwm.config import DecodeLimits
 from gwm.formats.masks import decode_mask, encode_mask
 from gwm.inputs.kinds import IMAGE_SUFFIXES, SIDE_FILES, suffix_of
+from gwm.inputs.legacy_names import escaped
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
 from gwm.labels.annotations import ExampleMask, read_annotations, read_by_label
@@ -50,7 +51,7 @@ def files_of(spec: str) -> dict[str, str]:
     files: dict[str, str] = {}
     # LabelMe saves its outlines beside the picture, so they come last.
     for path in sorted((p for p in paths if not SIDE_FILES.search(p)), key=lambda p: suffix_of(p) == ".json"):
-        key, url = posixpath.splitext(path)[0], storage.join(root, path)
+        key, url = escaped(posixpath.splitext(path)[0]), storage.join(root, path)
         if key in files and (suffix_of(url) != ".json" or suffix_of(files[key]) == ".txt"):
             say_once(
                 f"gwm: {printable(files[key])} is not used, because {printable(path)} has the same name."

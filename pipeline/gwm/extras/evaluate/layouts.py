@@ -19,6 +19,7 @@ from pathlib import PurePosixPath
 
 from gwm.common.errors import GwmError
 from gwm.inputs.kinds import IMAGE_SUFFIXES, SIDE_FILES
+from gwm.inputs.legacy_names import escaped
 from gwm.io import storage
 
 AUTO, MOT = "auto", "mot"
@@ -207,9 +208,9 @@ def _annotated(
     numbers = sorted((stem for stem in images if stem.isdecimal()), key=int)
     stems = [*numbers, *sorted(stem for stem in images if not stem.isdecimal())]
     return AnnotatedSequence(
-        name=PurePosixPath(folder).name if layout.is_video else IMAGES,
+        name=escaped(PurePosixPath(folder).name) if layout.is_video else IMAGES,
         is_video=layout.is_video,
-        frame_names=tuple(stems),
+        frame_names=tuple(map(escaped, stems)),
         frame_urls=tuple(images[stem] for stem in stems),
         annotation_urls={position: truth[stem] for position, stem in enumerate(stems) if stem in truth},
     )

@@ -24,6 +24,7 @@ from gwm.formats.manifest import unit_of
 from gwm.formats.masks import decode_mask, readable_mask
 from gwm.formats.names import sequence_name
 from gwm.inputs.kinds import KINDS, Source, is_web, suffix_of
+from gwm.inputs.legacy_names import input_url
 from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.tables import read_columns
 from gwm.io import storage
@@ -116,7 +117,7 @@ class Predictions:
             name = name.replace("\\", "/")[: -len(".png")]
             return Source(url=storage.join(self.url, name), name=name, kind="image")
         root = self.changes and (self.changes.output.root or self.changes.spec)
-        url = storage.follow(root if root and not is_web(root) else self.url, place.source)
+        url = input_url(root if root and not is_web(root) else self.url, place.source)
         if frame_index is None:
             return Source(url=url, name=place.source, kind="image")
         return Source(url=url, name=place.source, kind="video" if suffix_of(url) in KINDS else "frames")

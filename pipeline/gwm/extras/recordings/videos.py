@@ -16,9 +16,9 @@ from gwm.formats.dataset import Dataset, own_column
 from gwm.formats.manifest import ShardEntry, input_key
 from gwm.formats.masks import Inputs, MaskRow
 from gwm.inputs.files import with_size
+from gwm.inputs.legacy_names import input_url
 from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.tables import read_columns
-from gwm.io import storage
 from gwm.io.listing import in_order
 from gwm.media.ffmpeg.clock import Clock, Seconds
 from gwm.media.ffmpeg.index import FPS, VideoIndex
@@ -109,7 +109,7 @@ class VideoMasks:
         self.entries = [shard.entry for shard in self._shards]
         self.name = entries[0].source
         self.num_frames = sum(entry.num_rows for entry in entries)
-        self.path = storage.follow(output.record.root, self.name) if output.record.root else self.name
+        self.path = input_url(output.record.root, self.name) if output.record.root else self.name
         """The whole path from which the video was read."""
         self.size_px = max(shard.size_px for shard in self._shards)
         """Height and width; zeros if no frame has a mask."""

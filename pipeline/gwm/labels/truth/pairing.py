@@ -17,6 +17,7 @@ from gwm.common.errors import GwmError
 from gwm.config import DecodeLimits
 from gwm.formats.names import safe_key
 from gwm.inputs.kinds import VIDEO_SUFFIXES, Source, member_at, suffix_of
+from gwm.inputs.legacy_names import with_bytes
 from gwm.inputs.sources import frame_urls
 from gwm.io import storage
 from gwm.labels.label_files.coco import UPLOADED
@@ -297,7 +298,7 @@ def _spellings(path: str) -> Iterator[str]:
 
 
 def _parts(path: str) -> tuple[str, ...]:
-    return tuple(map(bare_name, label_name(path).split("/")))
+    return tuple(map(bare_name, label_name(with_bytes(path)).split("/")))
 
 
 def _folders(path: str) -> list[str]:
