@@ -68,6 +68,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         choices=CPU_FEATURES,
         help="what precision=auto chooses in the tests' own processes, whatever this CPU is",
     )
+    parser.addoption(
+        "--shift-seeds", type=int, help="what is added to the seeds of trainings in those processes"
+    )
 
 
 def pretend_cpu(precision: str) -> None:
@@ -97,6 +100,10 @@ def pytest_configure(config: pytest.Config) -> None:
     gc.set_threshold(YOUNG_OBJECTS)
     if precision := config.getoption("--auto-precision"):
         pretend_cpu(precision)
+    if shift := config.getoption("--shift-seeds"):
+        from tests.seeds import shift_seeds
+
+        shift_seeds(shift)
     # Without this file of Ray's cluster launcher, every dashboard asks the metadata addresses of clouds.
     if not (Path.home() / LAUNCHED_BY).exists():
         home = tempfile.TemporaryDirectory(prefix="gwm-home-")

@@ -3,6 +3,7 @@
 SLOW_GROUPS = {
     "kills": (
         "pipeline/test_kills.py",
+        "pipeline/test_ownership.py",
         "pipeline/test_users_files.py",
         "pipeline/training/test_interruptions.py",
         "pipeline/training/test_ranks.py",

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from itertools import starmap
 from pathlib import Path
 from typing import Any
 
@@ -19,9 +20,12 @@ from gwm.cli.main import main
 from gwm.common.errors import DONE, PARTIAL
 from gwm.common.torch_setup import keeping_torch_settings
 from gwm.extras.demo.scenes import render_scene, write_video
-from gwm.formats import ownership
+from gwm.extras.distill.layout import DISTILLATION
+from gwm.formats import layouts, ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.names import may_be_own_png
+from gwm.formats.ownership import receipts
+from gwm.formats.side_files import SIDE_FILES
 from gwm.io import storage
 from gwm_model import save_segmenter
 from gwm_model.detector import examples
@@ -86,9 +90,9 @@ def watching_writes(see: Callable[[str], None]) -> Iterator[None]:
     """Calls `see` with the URL of each file that is about to be written."""
 
     def watched(write: Callable[..., Any]) -> Callable[..., Any]:
-        def call(url: str, *arguments: Any) -> Any:
+        def call(url: str, *arguments: Any, **options: Any) -> Any:
             see(url)
-            return write(url, *arguments)
+            return write(url, *arguments, **options)
 
         return call
 
@@ -143,7 +147,8 @@ def names_written(project: Project) -> list[str]:
     with watching_writes(urls.append):
         code, messages = project.run(output)
     assert code == 0, messages
-    return [*dict.fromkeys(storage.relative(url, output) for url in urls if url.startswith(f"{output}/"))]
+    own = [url for url in urls if url.startswith(f"{output}/") and f"/{receipts.FOLDER}/" not in url]
+    return [*dict.fromkeys(storage.relative(url, output) for url in own)]
 
 
 def check_each_name(project: Project, names: list[str]) -> None:
@@ -217,7 +222,7 @@ def test_without_the_guard_files_are_lost(
 ) -> None:
     project = project_of("evaluate")
     names = names_written(project)
-    monkeypatch.setattr(ownership, "is_own", lambda *_: True)
+    monkeypatch.setattr(ownership.files, "is_own", lambda *_: True)
     with pytest.raises(AssertionError, match="files of the user were lost"):
         check_each_name(project, names)
 
@@ -329,9 +334,22 @@ def test_the_files_of_released_versions_are_recognised() -> None:
     assert len(files) > 200
     for output in outputs:
         naming = Dataset.found(str(output)).naming
-        assert all(may_be_own_png(naming, str(file)) for file in output.rglob("*.png"))
+        assert all(may_be_own_png(str(output), naming, str(file)) for file in output.rglob("*.png"))
+    declared = (layouts.MASKS, layouts.TRAINING, layouts.TRAINING.temporary, SIDE_FILES)
+    work = DISTILLATION.temporary.nested["work"]
+
+    def is_recognised(file: Path) -> bool:
+        folders = [folder for folder in file.parents if any(map(folder.is_relative_to, outputs))]
+        paths = {str(folder): file.relative_to(folder).as_posix() for folder in folders}
+        has_computed_name = any(
+            each.has_computed_name(path) for each in (*declared, work) for path in paths.values()
+        )
+        return has_computed_name or any(starmap(ownership.owns, paths.items()))
+
     assert not [
-        file for file in files if not file.name.endswith(cut_down) and not ownership.is_own(str(file))
+        file
+        for file in files
+        if not file.name.endswith((*cut_down, "dataset.json", "to_correct.txt")) and not is_recognised(file)
     ]
 
 
@@ -363,7 +381,10 @@ DESTRUCTIVE = {
 SUSPECT = re.compile(rf"\b({'|'.join(DESTRUCTIVE)})\b|os\.remove|\.replace\b|open\(")
 MAY_TOUCH_FILES = {
     "pipeline/gwm/io/storage.py": "the operations themselves",
-    "pipeline/gwm/formats/ownership.py": "the guard",
+    "pipeline/gwm/formats/ownership/files.py": "the guard",
+    "pipeline/gwm/formats/ownership/layout.py": "the guard",
+    "pipeline/gwm/formats/ownership/receipts.py": "the guard",
+    "pipeline/gwm/formats/ownership/__init__.py": "the guard",
     "pipeline/gwm/cli/jobs.py": "a new temporary folder",
     "pipeline/gwm/engine/feed.py": "a new temporary folder",
     "pipeline/gwm/extras/render/write_overlay.py:_add_sound": "beside the half-written file of its caller",

@@ -215,8 +215,7 @@ def _evaluate(config: EvaluateConfig) -> dict[str, Any]:
 def _shards(inputs: _Inputs) -> dict[str, Any]:
     """Counts input files by kind, their bytes and finished shards, and finds the work left as the run itself would."""
     dataset = inputs.output or Dataset(url=storage.absolute(inputs.config.output))
-    quarantine = storage.list_files(storage.join(dataset.url, "quarantine"))
-    units = {"done": sum(1 for _ in dataset.shards()), "quarantined": sum(1 for _ in quarantine)}
+    units = {"done": sum(1 for _ in dataset.shards()), "quarantined": len(dataset.quarantine_urls())}
     earlier = read_progress(dataset.url)
     to_do, left = _left(inputs, dataset, earlier)
     found = {"sources": dict(sorted(inputs.counts.items())), "bytes": inputs.num_bytes, "output": dataset.url}

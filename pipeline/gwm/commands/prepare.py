@@ -8,8 +8,7 @@ from gwm.engine.run import SharedOptions, open_run
 from gwm.engine.workload import Workload
 from gwm.flow.estimate_flow import open_flow_source
 from gwm.flow.job import compute_flow, flow_job, with_sampling
-from gwm.formats import ownership
-from gwm.formats.dataset import SKIPPED
+from gwm.formats import layouts, ownership
 from gwm.resume.to_do import JobInputs
 from gwm.roi import RegionsOfInterest
 
@@ -25,7 +24,7 @@ def prepare(config: PrepareConfig) -> dict[str, Any]:
     job = flow_job(config, videos).begin(videos.root)
     roi.keep_in(job.output)
     if not config.skip_motionless:
-        ownership.delete_own_files(job.output.url, [f"{SKIPPED}/"])
+        ownership.delete_declared(job.output.url, layouts.SKIPPED_UNITS)
         videos.forget_manifest(job.output)
 
     workload = Workload.left_of(job, videos)

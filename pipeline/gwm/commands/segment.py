@@ -10,6 +10,7 @@ from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.job_run import JobRun
 from gwm.engine.run import Run, open_run
+from gwm.extras.adapt.layout import ADAPTATION
 from gwm.extras.recordings.report.section import recording_sections
 from gwm.extras.recordings.steps import VideoSteps
 from gwm.extras.recordings.students.job import StudentTraining
@@ -81,7 +82,7 @@ def train_and_segment(run: Run, plan: SegmentPlan) -> dict[str, Any]:
     videos = VideoSteps(run, plan.config, plan.inputs)
     job, registration = obtain_model(run, plan, videos.students)
     summary = segment_with_model(run, plan, job, videos, registration)
-    ownership.delete_temporary_files(own_model(plan.config), "adapt")
+    ownership.delete_temporary_files(own_model(plan.config), ADAPTATION)
     return summary
 
 

@@ -14,6 +14,7 @@ from gwm.engine.resources import with_devices
 from gwm.engine.run import SharedOptions
 from gwm.engine.workload import Workload
 from gwm.extras.adapt.example_files import OF_OBJECTS, read_examples
+from gwm.extras.adapt.layout import ADAPTATION
 from gwm.extras.adapt.own_model import check_examples, check_learned, decided_by_learning, learning_plan
 from gwm.extras.recordings.students.job import trains_per_camera
 from gwm.extras.recordings.tracks.job import workload_with_tracking
@@ -21,6 +22,7 @@ from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.model import Model, check_finder, check_refinement
 from gwm.formats.record import read_record
+from gwm.formats.side_files import SIDE_FILES
 from gwm.io import storage
 from gwm.masks.auto_tiles import with_chosen_tiles
 from gwm.masks.job import begins_with_video, masks_job, own_model
@@ -75,8 +77,10 @@ def plan_segment(config: SegmentConfig, inputs: JobInputs | None = None) -> Segm
     kept_types, roi = inputs.kept_types(), RegionsOfInterest.given(config.decode)
     roi.check(inputs, config.decode, config.output)
     begun = Dataset.found(config.output)
+    if begun is None:
+        ownership.check_output(config.output, SIDE_FILES)
     if config.makes_model:
-        ownership.check_output(own_model(config), "adapt")
+        ownership.check_output(own_model(config), ADAPTATION)
     contents = _contents(config, inputs, begun)
     model = _existing_model(config, inputs, has_served=begun is not None)
     job = job_with_model(config, inputs, model, contents)

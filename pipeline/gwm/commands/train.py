@@ -13,7 +13,7 @@ from gwm.engine.progress import read_progress, write_summary
 from gwm.engine.run import Run, SharedOptions, open_run
 from gwm.engine.workload import Workload
 from gwm.extras.evaluate.validation_images import ValidationImages
-from gwm.formats import ownership
+from gwm.formats import layouts, ownership
 from gwm.formats.checkpoints import TrainingState
 from gwm.formats.comparison import read_comparison
 from gwm.formats.instance_record import UNCHECKED, read_instance_record
@@ -52,7 +52,8 @@ def train(config: TrainConfig) -> dict[str, Any]:
             warnings.append(NOT_VALIDATED)
         earlier = {}
     if training.is_finished:
-        ownership.delete_temporary_files(job.output.url, "train")  # of a run that was killed at its very end
+        # A run that was killed at its very end has left them.
+        ownership.delete_temporary_files(job.output.url, layouts.TRAINING)
         stored, samples = store_again(job, job.config.num_steps), list[Sample]()
         model = Model.open(job.output.url)
         scores = {"validation": earlier["validation"]} if "validation" in earlier else {}

@@ -86,7 +86,7 @@ def remove_outdated(output: Dataset, video: Input, plans: Sequence[Plan[U]]) -> 
     for failure in unchecked:  # what is done of it stays, and the next run looks again
         failure.is_passing = True
     if not unchecked:
-        ownership.write_bytes(checked_url(output.url, video.name), b"\n")
+        ownership.write_bytes(checked_url(output.url, video.name), b"\n", ownership.proven)
     return len(outdated)
 
 

@@ -40,7 +40,7 @@ def write_summary(
         "rates": _rates({"units": units["done"]} | extra, seconds.get("total", 0.0)),
     }
     for name in {"summary.json", _of_part("summary.json", job.part)}:
-        ownership.write_json(storage.join(job.output.url, name), summary)
+        ownership.write_by_product(job.output.url, name, storage.encode_json(summary))
     return summary
 
 
@@ -220,7 +220,8 @@ class JobProgress(Progress):
     ) -> None:
         super().__init__(STAGES.get(command, command), unit=unit, total=total)
         self._command = command
-        self._url = storage.join(output, _of_part(PROGRESS_FILE, part))
+        self._output = output
+        self._file = _of_part(PROGRESS_FILE, part)
         self._totals: UnitTotals | None = None
         self._num_inputs: int | None = None
         self._photographs_each = 0.0
@@ -313,4 +314,5 @@ class JobProgress(Progress):
             **self._pace(),
         }
         totals = {} if self._totals is None else self._totals.progress()
-        ownership.write_json(self._url, values | totals | {"shown": self._fields})
+        content = storage.encode_json(values | totals | {"shown": self._fields})
+        ownership.write_by_product(self._output, self._file, content)

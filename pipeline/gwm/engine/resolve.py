@@ -10,7 +10,7 @@ from gwm.common.local_ray import is_one_machine
 from gwm.config import AdaptConfig, DistillConfig, EvaluateConfig, PrepareConfig, SegmentConfig, TrainConfig
 from gwm.engine.job import Job
 from gwm.engine.resources import network_stage, torch_device, with_devices
-from gwm.formats import ownership
+from gwm.formats import layouts, ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.model import Model, check_precision, with_shared_weights
 from gwm.formats.record import DatasetRecord
@@ -31,6 +31,7 @@ def resolve(
     existing: DatasetRecord | None,
     contents: Mapping[str, Scalar] | None = None,
     *,
+    layout: ownership.Layout | None = None,
     has_network: bool = True,
     model: Model | None = None,
     sources: Iterable[Source] = (),
@@ -39,9 +40,9 @@ def resolve(
 
     Raises GwmError if the requested devices are missing, or if a user's file is in the way of the output.
     `existing` is the dataset.json of its output, if there is one. `contents` are digests of the files that the config
-    names, such as a model, which also determine the result.
+    names, such as a model, which also determine the result. An application gives the `layout` of its output.
     """
-    ownership.check_output(config.output, command)
+    ownership.check_output(config.output, layout or layouts.OF_JOBS.get(command, ownership.Layout()))
     config = with_original_decoding(config, sources, existing)
     values = {**result_values(config), **(contents or {})}
     if existing is not None:

@@ -63,7 +63,7 @@ def with_shared_weights(job: Job[PrepareConfig]) -> Job[PrepareConfig]:
     if not is_raft or not (file := downloaded_checkpoint(cast("RaftName", config.estimator), config.weights)):
         return job
     if not storage.exists(copy := storage.join(job.output.url, "models", file.name)):
-        ownership.write_bytes(copy, file.read_bytes())
+        ownership.write_file(job.output.url, f"models/{file.name}", file.read_bytes())
     return replace(job, config=replace(job.config, estimate_flow=replace(config, weights=copy)))
 
 

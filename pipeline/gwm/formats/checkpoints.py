@@ -89,13 +89,13 @@ class Checkpoints:
         """Adds a checkpoint, and removes all but the newest two."""
         content = to_bytes(segmenter, optimizer, state)
         name = f"step_{state.step:09d}-{hashlib.sha256(content).hexdigest()}.safetensors"
-        ownership.write_bytes(storage.join(self.url, name), content)
+        ownership.write_bytes(storage.join(self.url, name), content, ownership.proven)
         self.trusted = [*(kept for kept in self.trusted if kept != name), name][-CHECKPOINTS_KEPT:]
         for other in set(self._names()) - set(self.trusted):
-            ownership.delete(storage.join(self.url, other))
+            ownership.delete(storage.join(self.url, other), ownership.proven)
 
     def _names(self) -> Iterator[str]:
-        names = (url.rsplit("/", 1)[-1] for url in storage.list_files(self.url))
+        names = (url.rsplit("/", 1)[-1] for url in storage.list_folder(self.url))
         return (name for name in names if NAME.fullmatch(name))
 
 

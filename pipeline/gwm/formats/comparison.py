@@ -68,8 +68,8 @@ def write_comparison(url: str, comparison: HeldOutComparison, frames: Iterable[H
     for number, frame in enumerate(frames):
         shown.append([frame.video, frame.frame_index])
         for place, picture in enumerate(frame.pictures):
-            ownership.write_bytes(_picture_url(url, number, place), picture)
-    ownership.write_json(storage.join(url, FILE), asdict(comparison) | {"frames": shown})
+            ownership.write_by_product(url, _picture_path(number, place), picture)
+    ownership.write_by_product(url, FILE, storage.encode_json(asdict(comparison) | {"frames": shown}))
 
 
 def read_comparison(url: str) -> HeldOutComparison | None:
@@ -85,11 +85,11 @@ def read_held_out_frames(url: str) -> list[HeldOutFrame]:
     """Returns the frames that were saved with a comparison, except those whose images are missing."""
     frames = []
     for number, (video, frame_index) in enumerate(storage.read_json(storage.join(url, FILE))["frames"]):
-        urls = [_picture_url(url, number, place) for place in range(len(MASKS))]
+        urls = [storage.join(url, _picture_path(number, place)) for place in range(len(MASKS))]
         if all(map(storage.exists, urls)):
             frames.append(HeldOutFrame(video, frame_index, [*map(storage.read_bytes, urls)]))
     return frames
 
 
-def _picture_url(url: str, number: int, place: int) -> str:
-    return storage.join(url, "pictures", f"held_out_{number:02d}_{MASKS[place].replace(' ', '_')}.jpg")
+def _picture_path(number: int, place: int) -> str:
+    return f"pictures/held_out_{number:02d}_{MASKS[place].replace(' ', '_')}.jpg"

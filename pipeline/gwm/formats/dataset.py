@@ -14,6 +14,8 @@ one input into several units, the others are then lost.
 
 import base64
 import json
+import posixpath
+import re
 import uuid
 from collections import deque
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -33,9 +35,9 @@ from gwm.common.errors import GwmError
 from gwm.common.fingerprint import Scalar
 from gwm.formats import manifest, ownership
 from gwm.formats.input_index import Manifest
+from gwm.formats.layouts import FAILURE_REPORT
 from gwm.formats.manifest import READERS, ShardEntry, shard_entry, unit_of, with_rows
 from gwm.formats.record import (
-    FILE,
     DatasetRecord,
     Kind,
     Naming,
@@ -111,7 +113,7 @@ class Dataset:
         check_writable(url)
         encoded = encode_record(kind, values, schema_version, root, kept_types)
         found = new = parse_record(encoded)
-        if not storage.create_bytes(storage.join(storage.absolute(url), FILE), encoded):
+        if not ownership.create_record(storage.absolute(url), encoded):
             found = read_record(url) or new
         found.check_same(new, url)
         if new.inputs and not found.has_other_inputs and not found.is_made_of(new.inputs):
@@ -150,7 +152,7 @@ class Dataset:
 
     def add_chunk_size(self, chunk_images: int) -> None:
         """Records that a resumed job uses a chunk size other than the one in dataset.json."""
-        ownership.write_bytes(storage.join(self.url, CHUNK_SIZES, str(chunk_images)), b"\n")
+        ownership.write_bytes(storage.join(self.url, CHUNK_SIZES, str(chunk_images)), b"\n", ownership.never)
 
     def added_chunk_sizes(self) -> list[int]:
         """Returns the chunk sizes that resumed jobs have used besides the one in dataset.json."""
@@ -164,7 +166,7 @@ class Dataset:
         an earlier version quarantined through no fault of their input are always retried.
         """
         if retry:
-            ownership.delete_all(self._quarantine_urls())
+            ownership.delete_all(self.quarantine_urls(), ownership.proven)
         return Manifest(rows=self._updated_rows())
 
     def read_manifest(self, *, retry: bool = False) -> Manifest:
@@ -190,11 +192,11 @@ class Dataset:
             for rows in self._new_rows(folders):
                 new_part()(rows)
                 yield rows
-        ownership.delete_all(parts if merges else ())
+        manifest.delete_parts(parts if merges else ())
 
     def _folders(self, *, has_quarantine: bool = True) -> list[ListedUnits]:
         """Lists the done, the skipped and the failed work units."""
-        urls = self._quarantine_urls() if has_quarantine else ()
+        urls = self.quarantine_urls() if has_quarantine else ()
         failed = ((url, 0) for url in urls if url == self.quarantine_url(unit_of(url)))
         return [*map(ListedUnits, (self.shard_sizes(), self.shard_sizes(SKIPPED), failed))]
 
@@ -316,20 +318,21 @@ class Dataset:
         gone = ShardEntry(unit=unit, source="")
         if names is None:
             urls = [self.shard_url(unit), self.quarantine_url(unit), self.shard_url(unit, SKIPPED)]
-            ownership.delete_all(urls, ownership.recorded)
+            ownership.delete_all(urls, ownership.proven)
             return gone
         if not storage.exists(self.shard_url(unit)):
             return None
         table = self.read_shard(unit)
         is_kept = [manifest.name_hash(source) not in names for source in table["source"].to_pylist()]
         if not any(is_kept):
-            ownership.delete(self.shard_url(unit), ownership.recorded)
+            ownership.delete(self.shard_url(unit), ownership.proven)
             return gone
         return None if all(is_kept) else self.write_shard(unit, with_rows(table, is_kept))
 
-    def _quarantine_urls(self) -> list[str]:
+    def quarantine_urls(self) -> list[str]:
         """Lists the failure reports, without any files that a user has put beside them."""
-        return [*filter(ownership.is_own, storage.list_files(storage.join(self.url, "quarantine")))]
+        urls = storage.list_folder(storage.join(self.url, "quarantine"))
+        return [url for url in urls if re.fullmatch(FAILURE_REPORT, posixpath.basename(url))]
 
     def is_done(self, unit: str) -> bool:
         """Whether a unit of work is finished, which means that its Parquet shard exists."""
@@ -347,7 +350,7 @@ class Dataset:
         """
         options = {"compression": "zstd", "write_page_checksum": True} | parquet_options
         data = manifest.parquet_bytes(table, **options)
-        ownership.write_bytes(self.shard_url(unit), data, ownership.recorded)
+        ownership.write_bytes(self.shard_url(unit), data, ownership.proven)
         return shard_entry(unit, data)
 
     def skip(self, entry: ShardEntry, reason: str) -> ShardEntry:
@@ -357,7 +360,7 @@ class Dataset:
             "reason": reason,
         }
         data = manifest.parquet_bytes(pa.schema({"source": pa.string()}, metadata).empty_table())
-        ownership.write_bytes(self.shard_url(entry.unit, SKIPPED), data)
+        ownership.write_bytes(self.shard_url(entry.unit, SKIPPED), data, ownership.proven)
         return shard_entry(entry.unit, data)
 
     def quarantine(
@@ -369,7 +372,7 @@ class Dataset:
         record |= {"inputs": base64.b64encode(entry.keys).decode(), "video_units": entry.video_units}
         record |= {"checksums": manifest.encode_checksums(entry.versions)} if entry.versions else {}
         text = without_secrets(json.dumps(record, indent=1, sort_keys=True)) + "\n"
-        ownership.write_bytes(self.quarantine_url(entry.unit), text.encode())
+        ownership.write_bytes(self.quarantine_url(entry.unit), text.encode(), ownership.proven)
 
     def shards(self) -> Iterator[str]:
         """URLs of all shards, sorted by name."""
@@ -385,7 +388,7 @@ class Dataset:
 
     def quarantined(self) -> list[dict[str, Any]]:
         """Returns the parsed JSON failure reports in the `quarantine/` folder, sorted by unit ID."""
-        return [storage.read_json(url) for url in self._quarantine_urls()]
+        return [storage.read_json(url) for url in self.quarantine_urls()]
 
 
 def _recorded(url: str, record: DatasetRecord) -> Dataset:
@@ -419,7 +422,7 @@ def _read_record(url: str, *, deletes: bool = True) -> ShardEntry | None:
         if OWN_FAULT in record["traceback"]:
             return quarantine_entry(record)
     if deletes:
-        ownership.delete(url)
+        ownership.delete(url, ownership.proven)
     return None
 
 

@@ -19,6 +19,7 @@ import pyarrow.parquet as pq
 
 from gwm.common.console import say, say_once
 from gwm.common.errors import GwmError, UnitError, parsing
+from gwm.formats import ownership
 from gwm.formats.dataset import Dataset, kind_of
 from gwm.formats.flow_record import (
     NEARBY,
@@ -265,7 +266,7 @@ def _flow_datasets_in(place: str) -> list[str]:
 def flow_of_training(output: str, flow: FlowDataset) -> FlowDataset:
     """Records the shards with which training into `output` starts, unless a run has done so; returns those."""
     url = storage.join(output, UNITS_FILE)
-    storage.create_bytes(url, _lines(flow.index.units()))
+    ownership.create_file(output, UNITS_FILE, _lines(flow.index.units()))
     own = _named_shards(flow, storage.read_bytes(url))
     refuse_other_flow(output, own)
     return own
@@ -305,7 +306,7 @@ def refuse_other_flow(output: str, flow: FlowDataset) -> None:
     """Records in `output` which shards training starts with. Raises GwmError if it was started with others."""
     url = storage.join(output, FLOW_FILE)
     now = {"digest": flow.content_digest(), "num_shards": len(flow.shards), "num_frames": flow.num_frames}
-    if not storage.create_bytes(url, (json.dumps(now) + "\n").encode()):
+    if not ownership.create_file(output, FLOW_FILE, (json.dumps(now) + "\n").encode()):
         _check_flow(output, flow, storage.read_bytes(url))
 
 

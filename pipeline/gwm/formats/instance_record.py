@@ -86,7 +86,7 @@ class InstanceRecord:
 
     def write(self, model: str) -> None:
         """Saves the record in a training's output."""
-        ownership.write_json(storage.join(model, FILE), asdict(self))
+        ownership.write_by_product(model, FILE, storage.encode_json(asdict(self)))
 
 
 def read_instance_record(model: str) -> InstanceRecord | None:

@@ -10,6 +10,8 @@ job that removes a file makes the commits of all others fail.
 import base64
 import hashlib
 import json
+import posixpath
+import re
 import time
 import uuid
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -25,6 +27,7 @@ import pyarrow.parquet as pq
 from gwm.common.errors import GwmError, UnitError
 from gwm.common.fingerprint import digest
 from gwm.formats import ownership
+from gwm.formats.layouts import MANIFEST_PART
 from gwm.inputs.checksums import stamp_of
 from gwm.inputs.files import present
 from gwm.inputs.kinds import ARCHIVE_SUFFIXES, Source, suffix_of
@@ -354,7 +357,7 @@ def new_part(url: str) -> Iterator[Callable[[pa.RecordBatch], None]]:
     """Yields a function that adds rows to a new manifest part, which becomes visible when the context exits."""
     name = f"{time.time():017.6f}-{uuid.uuid4().hex[:8]}.parquet"
     with (
-        ownership.open_write(storage.join(url, FOLDER, name)) as file,
+        ownership.open_write(storage.join(url, FOLDER, name), ownership.proven) as file,
         pq.ParquetWriter(file, SCHEMA, compression="zstd") as writer,
     ):
         yield writer.write_batch
@@ -363,7 +366,13 @@ def new_part(url: str) -> Iterator[Callable[[pa.RecordBatch], None]]:
 def replace_parts(url: str, parts: Iterable[str], entries: Collection[ShardEntry]) -> None:
     """Writes `entries` as one manifest part, and deletes the old `parts`."""
     write_part(url, entries)
-    ownership.delete_all(parts)
+    delete_parts(parts)
+
+
+def delete_parts(parts: Iterable[str]) -> None:
+    """Deletes these parts of a manifest, but no file that a user has put among them."""
+    own = (url for url in parts if re.fullmatch(MANIFEST_PART, posixpath.basename(url)))
+    ownership.delete_all(own, ownership.proven)
 
 
 def checked_url(url: str, name: str) -> str:

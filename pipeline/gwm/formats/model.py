@@ -280,7 +280,7 @@ def write_typical(url: str, images: str, sources: Sequence[Source]) -> None:
         | ({"archive": name[: -len(member.name) - 1], "position": member.position} if member else {})
         for name, member in members
     ]
-    ownership.write_json(storage.join(url, TYPICAL), {"images": images, "rows": rows})
+    ownership.write_json(url, TYPICAL, {"images": images, "rows": rows})
 
 
 def read_typical(url: str, images: str) -> list[MaskRow]:
@@ -303,9 +303,7 @@ def write_cached_logits(url: str, logits: "Mapping[str, Tensor]") -> None:
     """Saves, beside a model, its logits for the images that it was trained on (`ObjectFinder.cached_logits`)."""
     from safetensors.torch import save
 
-    ownership.write_bytes(
-        storage.join(url, CACHED_LOGITS), save({name: each.half() for name, each in logits.items()})
-    )
+    ownership.write_file(url, CACHED_LOGITS, save({name: each.half() for name, each in logits.items()}))
 
 
 def read_cached_logits(url: str) -> "dict[str, Tensor]":
@@ -321,7 +319,7 @@ def write_segmenter(segmenter: "Network", url: str) -> str:
     with tempfile.TemporaryDirectory(prefix="gwm-") as folder:
         segmenter.save_pretrained(folder)
         for name in (WEIGHTS_FILE, CONFIG_FILE):
-            ownership.write_bytes(storage.join(url, name), Path(folder, name).read_bytes())
+            ownership.write_file(url, name, Path(folder, name).read_bytes())
         return _sha256(Path(folder))
 
 
@@ -375,7 +373,7 @@ def with_shared_weights(merge: MergeConfig, output: str) -> MergeConfig:
         return merge
     copy = storage.join(output, "models", f"{name}.safetensors")
     if not storage.exists(copy):
-        ownership.write_bytes(copy, Path(published_dinov2(name)).read_bytes())
+        ownership.write_bytes(copy, Path(published_dinov2(name)).read_bytes(), ownership.never)
     return replace(merge, backbone=replace(merge.backbone, weights=copy))
 
 

@@ -4,23 +4,21 @@ import hashlib
 import posixpath
 import re
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from functools import cache, partial
+from functools import cache
 from io import BytesIO
 from itertools import groupby, product
 from pathlib import PurePosixPath
 from typing import Any, TypeVar
 
-import numpy as np
 from PIL import Image
 
-from gwm.common.console import printable, say
+from gwm.common.console import printable, say, say_once
 from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
-from gwm.formats.own_files import is_encoded_as_by_gwm
+from gwm.formats.ownership import legacy, seals
 from gwm.formats.record import Naming
-from gwm.formats.rle import decode_mask
 from gwm.inputs.kinds import IMAGE_SUFFIXES, VIDEO_SUFFIXES, Source, is_web
 from gwm.io import storage
 from gwm.media.images import Mask
@@ -45,6 +43,10 @@ OWN_FOLDERS = frozenset(("shards", "quarantine", "model", "models"))
 """Reserved folder names in a mask dataset. Files for inputs in folders with these names go below `~files/`."""
 SOURCE = "Source"
 """The PNG text keyword that names a mask's source image, for file names that are ambiguous."""
+OLDER_CUTOUTS = (
+    "gwm: {} keeps the cut-outs that an earlier version made of images that have since changed or gone, because gwm "
+    "cannot tell whether you have edited them: delete those that you do not want."
+)
 
 
 def safe_key(name: str, *, is_folder: bool = False, as_released: bool = False) -> str:
@@ -146,19 +148,32 @@ def write_mask(source: str, mask: Mask, output: str, naming: Naming) -> None:
     write_png(source, encode_mask_png(mask), output, naming)
 
 
-def write_png(source: str, png: bytes, output: str, naming: Naming) -> None:
-    """Writes a PNG that is named after its source image. A user's file of that name stays, with a warning.
+def write_png(
+    source: str, png: bytes, output: str, naming: Naming, *, folder: str = "", is_free: bool = False
+) -> None:
+    """Writes a sealed PNG that is named after its source image. A user's file of that name stays, with a warning.
 
+    `folder` is its URL's start if that is not `output`. `is_free` says that a listing has shown no file of its name.
     With `naming="stem"`, the PNG records its source, so that another image with that stem finds the name taken.
     """
-    url = file_url(source, output, ".png", naming)
+    folder = folder or output
+    url = file_url(source, folder, ".png", naming)
     if naming == "stem":
         png = with_text(png, SOURCE, source)
-        if storage.create_bytes(url, png):
+        if storage.create_bytes(url, seals.sealed(png, storage.relative(url, output)), was_free=is_free):
             return
-        url = file_url(source, output, ".png", naming, is_alone=owner(url) == source)
+        url = file_url(source, folder, ".png", naming, is_alone=owner(url) == source)
+        is_free = False
+    path = storage.relative(url, output)
+
+    def is_unedited(url: str) -> bool:
+        content = storage.read_bytes(url)
+        if seals.is_sealed(content, path):
+            return True
+        return ownership.is_older_output(output) and (content == png or _names_its_source(source, url))
+
     try:
-        ownership.write_bytes(url, png, partial(_names_its_source, source))
+        ownership.write_bytes(url, seals.sealed(png, path), ownership.proven if is_free else is_unedited)
     except ownership.InTheWayError:
         say(
             f"gwm: {printable(url)} stays as it is, because gwm cannot recognise it as its own: to get gwm's file for "
@@ -178,38 +193,32 @@ def owner(url: str) -> str:
     return ""
 
 
-def may_be_own_png(naming: Naming, url: str) -> bool:
-    """Whether a file is encoded as the PNGs of an output with this naming are. That alone is no proof."""
+def may_be_own_png(output: str, naming: Naming, url: str) -> bool:
+    """Whether a PNG has this output's seal or, in an older output, is encoded as its PNGs were."""
     content = storage.read_bytes(url)
-    if naming == "released":  # its masks have a usual level of compression
-        return content.startswith(b"\x89PNG")
-    return is_encoded_as_by_gwm(content)
+    if seals.is_sealed(content, storage.relative(url, output)):
+        return True
+    return ownership.is_older_output(output) and legacy.may_be_own_png(naming, content)
 
 
 def _names_its_source(source: str, url: str) -> bool:
-    """Whether a PNG records this image as its source, and has not been saved by another program since."""
-    return owner(url) == source and is_encoded_as_by_gwm(storage.read_bytes(url))
-
-
-def _shows_mask(row: Mapping[str, Any], url: str) -> bool:
-    """Whether a PNG is the mask in a shard's row, or a cut-out of its size that no other program has saved."""
+    """Whether an older PNG records this image as its source, and has not been saved by another program since."""
     content = storage.read_bytes(url)
-    with suppress(OSError, ValueError), Image.open(BytesIO(content), formats=["PNG"]) as png:
-        if png.size != (row["width_px"], row["height_px"]):
-            return False
-        if png.mode == "RGBA":
-            return is_encoded_as_by_gwm(content)
-        mask = decode_mask(row["mask_rle"], row["height_px"], row["width_px"])
-        return png.mode == "L" and np.array_equal(np.asarray(png), mask * np.uint8(255))
-    return False
+    is_older = seals.KEYWORD.encode() not in content
+    return is_older and owner(url) == source and legacy.is_encoded_as_by_gwm(content)
+
+
+def delete_video(output: str, url: str) -> None:
+    """Deletes an overlay or a cut-out video of an output, unless its user has edited it."""
+    ownership.delete_file(output, storage.relative(url, output))
 
 
 def delete_files(source: str, output: str, naming: Naming, *, is_video: bool) -> None:
     """Deletes an input's mask, overlay and cut-out files. Another video's overlay may go too; it is redrawn."""
     if is_video:
         for folder, suffix in ((output, ".mp4"), (storage.join(output, CUTOUTS), ".mov")):
-            names = (source, f"{source}.video")
-            ownership.delete_all({file_url(name, folder, suffix, naming) for name in names})
+            for name in (source, f"{source}.video"):
+                delete_video(output, file_url(name, folder, suffix, naming))
         return
     masks = Dataset(url=storage.absolute(output), naming=naming)
     delete_image_files([source], masks, [entry.unit for entry in masks.table() if not entry.is_video])
@@ -218,8 +227,7 @@ def delete_files(source: str, output: str, naming: Naming, *, is_video: bool) ->
 def delete_image_files(sources: Iterable[str], masks: Dataset, units: Iterable[str]) -> None:
     """Deletes the PNG masks and cut-outs of still images, whose rows are in the shards of `units`.
 
-    A file that differs from its row was edited or put there by the user, and stays. A folder without any files costs
-    only one request.
+    A file that was edited or put there by the user stays. A folder without any files costs only one request.
     """
     is_folder = cache(storage.is_folder)
     source_of: dict[str, str] = {}
@@ -232,11 +240,23 @@ def delete_image_files(sources: Iterable[str], masks: Dataset, units: Iterable[s
         is_taken = masks.naming == "stem" and storage.exists(urls[0]) and owner(urls[0]) != source
         source_of |= dict.fromkeys(urls[1:] if is_taken else urls, source)
     existing = storage.existing(source_of)
-    rows = _mask_rows(masks, units, {source_of[url] for url in existing}) if existing else {}
+    is_older = bool(existing) and ownership.is_older_output(masks.url)
+    rows = _mask_rows(masks, units, {source_of[url] for url in existing}) if is_older else {}
 
     def is_unedited(url: str) -> bool:
+        path = storage.relative(url, masks.url)
+        content = storage.read_bytes(url)
+        if seals.is_sealed(content, path):
+            return True
+        if not is_older:
+            return False
         source = source_of[url]
-        return _names_its_source(source, url) or any(_shows_mask(row, url) for row in rows.get(source, ()))
+        if _names_its_source(source, url):
+            return True
+        if path.startswith(f"{CUTOUTS}/") and not source.startswith(f"{CUTOUTS}/"):
+            say_once(OLDER_CUTOUTS.format(storage.join(masks.url, CUTOUTS)))
+            return False
+        return any(legacy.shows_mask(content, row) for row in rows.get(source, ()))
 
     ownership.delete_all(existing, is_unedited)
 

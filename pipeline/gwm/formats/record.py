@@ -205,7 +205,9 @@ def update_record(output: str, values: Mapping[str, Scalar], **fields: Scalar) -
     url = storage.join(storage.absolute(output), FILE)
     content = storage.read_json(url) | {"config": {**values}, **fields}
     content["fingerprint"] = digest(_without(values, INPUTS if content.get("root") else ()))
-    ownership.write_bytes(url, (json.dumps(content, indent=1, sort_keys=True) + "\n").encode())
+    ownership.write_bytes(
+        url, (json.dumps(content, indent=1, sort_keys=True) + "\n").encode(), ownership.proven
+    )
 
 
 def _without(values: Mapping[str, Scalar], ignored: Collection[str]) -> dict[str, Scalar]:

@@ -22,7 +22,7 @@ from gwm.common.errors import GwmError, parsing
 from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import READERS, ShardEntry, name_digest
-from gwm.formats.names import delete_files, overlay_url
+from gwm.formats.names import delete_files, delete_video, overlay_url
 from gwm.formats.validation import keep_videos
 from gwm.inputs.kinds import Source
 from gwm.io import storage
@@ -40,6 +40,20 @@ PATHS = re.compile(
     rf"{NOTES}/[-\w]+|{STUDENTS}/[-\w]+\.(json|safetensors)|({'|'.join(HASHED_FOLDERS)})/{HASHED.pattern}"
     rf"|{PAGE.pattern}"
 )
+SIDE_FILES = ownership.Layout(
+    files=(ownership.RECORD,),
+    folders={
+        STUDENTS: rf"({ownership.UUID}|{ownership.HASH})\.(json|safetensors)",
+        **dict.fromkeys(HASHED_FOLDERS, HASHED.pattern),
+    },
+    other_folders=(PAGES,),
+)
+
+
+def list_side_files(output: Dataset, folder: str) -> list[str]:
+    """Lists one of the folders of side files, without anything that a user has put there."""
+    urls = storage.list_folder(storage.join(output.url, folder))
+    return [url for url in urls if SIDE_FILES.has_computed_name(f"{folder}/{url.rpartition('/')[2]}")]
 
 
 def side_url(output: Dataset, folder: str, video: str, ending: str) -> str:
@@ -50,8 +64,9 @@ def side_url(output: Dataset, folder: str, video: str, ending: str) -> str:
 def remove_pages(output_url: str, but: Collection[str] = ()) -> None:
     """Deletes the report's subpages, except `but`. Other files in their folder may belong to inputs, and stay."""
     for url in storage.list_folder(storage.join(output_url, PAGES)):
-        if url not in but and PAGE.fullmatch(storage.relative(url, output_url)):
-            ownership.delete(url)
+        path = storage.relative(url, output_url)
+        if url not in but and PAGE.fullmatch(path):
+            ownership.delete_file(output_url, path)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -113,7 +128,7 @@ class SideFiles:
         return urls
 
     def _listed(self, folder: str) -> list[str]:
-        return storage.list_folder(storage.join(self._output.url, folder))
+        return list_side_files(self._output, folder)
 
     def of(self, video: str) -> list[str]:
         """Returns the URLs of a video's overlay parts, tracking state and event files."""
@@ -125,29 +140,30 @@ class SideFiles:
 
     def remove_parts(self, videos: Iterable[str]) -> None:
         """Deletes the overlay parts of these videos, once they have been joined."""
-        ownership.delete_all(url for name in videos for url in self.parts_of(name))
+        ownership.delete_all((url for name in videos for url in self.parts_of(name)), ownership.proven)
 
     def remove(self, entries: Collection[ShardEntry]) -> None:
         """Deletes the overlays, tracks and other side files of these shards' videos. Call it before deleting shards."""
         names, versions = {e.source for e in entries}, {(e.source, e.keys.hex()) for e in entries}
         for name in names:
             delete_files(name, self._output.url, self._output.naming, is_video=True)
-            ownership.delete_all(self._by_hash.pop(name_digest(name), ()))
+            ownership.delete_all(self._by_hash.pop(name_digest(name), ()), ownership.proven)
         self.remove_students(lambda _, record: (record.source, record.keys) in versions)
         keep_videos(self._output.url, lambda name: name not in names)
-        ownership.delete(storage.join(self._output.url, "report.html"))
+        ownership.delete_file(self._output.url, "report.html")
         remove_pages(self._output.url)
 
     def remove_drawings(self, video: Source) -> None:
         """Deletes the overlay, event files and report that show a video's track IDs, before the IDs change."""
         drawn = (url for url in self.of(video.name) if url.split("/")[-2] != TRACKS)
-        for url in (*drawn, overlay_url(video, self._output), storage.join(self._output.url, "report.html")):
-            ownership.delete(url)
+        ownership.delete_all(drawn, ownership.proven)
+        delete_video(self._output.url, overlay_url(video, self._output))
+        ownership.delete_file(self._output.url, "report.html")
 
     def sweep(self, entries: Collection[ShardEntry], is_mine: Callable[[str], bool]) -> None:
         """Deletes side files of videos without shards. Other jobs' per-camera networks stay, as shards may follow."""
         names, versions = {e.source for e in entries}, {(e.source, e.keys.hex()) for e in entries}
-        ownership.delete_all(self._orphans(names))
+        ownership.delete_all(self._orphans(names), ownership.proven)
         self.remove_students(
             lambda _, each: (each.source, each.keys) not in versions and is_mine(each.source)
         )
@@ -169,10 +185,11 @@ class SideFiles:
         records = {url: record for url, record in self.students.items() if record}
         gone = {url: records.pop(url) for url in [*records] if goes(url, records[url])}
         ownership.delete_all(
-            {*starmap(_weights_url, gone.items())} - {*starmap(_weights_url, records.items())}
+            {*starmap(_weights_url, gone.items())} - {*starmap(_weights_url, records.items())},
+            ownership.proven,
         )
         for url in gone:
-            ownership.delete(url)
+            ownership.delete(url, ownership.proven)
             del self.students[url]
 
 

@@ -28,7 +28,7 @@ CORRECT_THEM = f"inspect them, and correct a few with gwm review or with boxes (
 def write_validation(url: str, result: Mapping[str, Any]) -> None:
     """Writes a model's validation scores to validation.json in the folder `url`, unless they are empty."""
     if result:
-        ownership.write_json(storage.join(url, VALIDATION), result)
+        ownership.write_by_product(url, VALIDATION, storage.encode_json(result))
 
 
 def read_validation(url: str) -> dict[str, Any]:
@@ -82,7 +82,7 @@ def read_validation_images(url: str) -> str | None:
 
 def write_validation_images(url: str, data: str) -> None:
     """Records a training's `validation` in its folder `url`."""
-    ownership.write_bytes(storage.join(url, IMAGES_FILE), f"{data}\n".encode(errors="surrogateescape"))
+    ownership.write_by_product(url, IMAGES_FILE, f"{data}\n".encode(errors="surrogateescape"))
 
 
 def _content(url: str) -> dict[str, Any]:
@@ -130,7 +130,7 @@ class Checks:
         if content:
             write_validation(url, content)
         else:
-            ownership.delete(storage.join(url, VALIDATION))
+            ownership.delete_file(url, VALIDATION)
 
 
 def judged(scores: dict[str, float], advice: str) -> dict[str, Any]:

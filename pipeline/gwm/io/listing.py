@@ -8,9 +8,9 @@ import contextlib
 import os
 import stat
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from itertools import chain, islice
+from itertools import chain, groupby, islice
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
@@ -100,6 +100,15 @@ class S3Listing:
         done = {*keys}
         for found in in_order(self._begun, self._level(prefix, depth), PREFIXES_AT_ONCE):
             yield from (file for file in found if file.url[len(self._bucket) + 1 :] not in done)
+
+    def existing(self, keys: Sequence[str]) -> set[str]:
+        """Returns those of some sorted keys that exist, by listing their common prefix, or longer ones if need be."""
+        prefix = os.path.commonprefix(keys)  # noqa: RUF071  keys are no paths
+        page = self._request(Bucket=self._bucket, Prefix=prefix)
+        if len(keys) == 1 or not page.get("IsTruncated"):
+            return {entry["Key"] for entry in page.get("Contents", ())}.intersection(keys)
+        groups = ([*group] for _, group in groupby(keys, lambda key: key[: len(prefix) + 1]))
+        return {*chain.from_iterable(in_order(self.existing, groups, PREFIXES_AT_ONCE))}
 
     def _level(self, prefix: str, depth: int) -> Iterator[str | list[File]]:
         """Yields the prefixes that lie `depth` folders below `prefix`, and between them the files at higher levels."""

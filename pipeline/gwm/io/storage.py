@@ -221,10 +221,10 @@ def list_details(url: str, *, is_deep: bool = True, begins_with: str = "") -> It
         if is_local(url):
             found = listing.on_disk(Path(path), is_deep=is_deep)
         elif protocol in S3:
-            bucket, _, prefix = path.partition("/")
-            request = partial(filesystem.call_s3, "list_objects_v2")
-            keys = listing.S3Listing(bucket, lambda **named: _retried(url, partial(request, **named)))
-            found = keys.files(f"{prefix.rstrip('/')}/" * bool(prefix) + begins_with, is_deep=is_deep)
+            prefix = path.partition("/")[2]
+            found = _s3_listing(url).files(
+                f"{prefix.rstrip('/')}/" * bool(prefix) + begins_with, is_deep=is_deep
+            )
         elif protocol in (*GCS, *AZURE):
             found = listing.by_folder(path, partial(_list_one, url, filesystem), is_deep=is_deep)
         else:
@@ -237,6 +237,12 @@ def list_details(url: str, *, is_deep: bool = True, begins_with: str = "") -> It
                 yield File(start + name, num_bytes, version)
 
 
+def _s3_listing(url: str) -> listing.S3Listing:
+    filesystem, path = open_filesystem(url)
+    request = partial(filesystem.call_s3, "list_objects_v2")
+    return listing.S3Listing(path.partition("/")[0], lambda **named: _retried(url, partial(request, **named)))
+
+
 def _list_one(url: str, filesystem: Any, path: str) -> list[dict[str, Any]]:
     return _unless_missing(_retried, url, partial(filesystem.ls, path, detail=True)) or []
 
@@ -246,6 +252,20 @@ def existing(urls: Iterable[str]) -> set[str]:
     urls = [*urls]
     answers = map(exists, urls) if all(map(is_local, urls)) else listing.in_order(exists, urls)
     return {*compress(urls, answers)}
+
+
+def existing_by_listing(urls: Iterable[str]) -> set[str]:
+    """Returns the URLs of one output that are taken. On S3, neighbouring names share a request."""
+    urls = [*urls]
+    if not urls or is_local(urls[0]):
+        return {url for url in urls if os.path.lexists(absolute(url))}
+    if (
+        split_protocol(urls[0])[0] not in S3 or "--x-s3/" in urls[0]
+    ):  # a directory bucket lists whole folders only
+        return existing(urls)
+    by_key = {url.split("/", 3)[3]: url for url in urls}
+    with explained(urls[0]):
+        return {by_key[key] for key in _s3_listing(urls[0]).existing(sorted(by_key))}
 
 
 def list_temporary_files(url: str, *, older_than_s: float) -> Iterator[str]:
@@ -342,14 +362,14 @@ def open_write(url: str) -> Iterator[BinaryIO]:
         _ask(url, lambda filesystem, path: filesystem.put_file(str(temporary), path))
 
 
-def create_bytes(url: str, data: bytes) -> bool:
+def create_bytes(url: str, data: bytes, *, was_free: bool = False) -> bool:
     """Writes a file unless it exists, and returns whether it now holds `data`. Of differing writers, exactly one wins.
 
     The content is compared because a PUT whose response was lost finds its own file on retry. Remote files are read
-    first, because some servers ignore a conditional PUT and overwrite the file.
+    first, because some servers ignore a conditional PUT, unless the caller has just seen that the name `was_free`.
     Arrow's own S3 client has no conditional PUT; that is why buckets are opened through fsspec.
     """
-    if not is_local(url) and (found := read_if_present(url)) is not None:
+    if not (was_free or is_local(url)) and (found := read_if_present(url)) is not None:
         return found == data
     try:
         if is_local(url):

@@ -9,7 +9,9 @@ from gwm.engine.job import Job
 from gwm.engine.stage import Stage
 from gwm.formats.manifest import name_hash
 from gwm.formats.masks import Inputs, MaskRow, decode_mask, mask_rows
-from gwm.formats.names import namesakes, write_mask
+from gwm.formats.names import file_url, namesakes, write_png
+from gwm.io import storage
+from gwm.media.pictures import encode_mask_png
 from gwm.resume.lost_files import LostFiles
 
 
@@ -17,28 +19,37 @@ class FileWriter:
     """Writes one PNG for each image into `folder`. This base class writes the mask."""
 
     def __init__(self, job: Job[SegmentConfig]) -> None:
-        self.folder, self.naming = job.output.url, job.output.naming
+        self.output = job.output
+        self.folder = job.output.url
 
-    def write(self, row: MaskRow, url: str) -> None:  # noqa: ARG002
-        """Writes the file of the image at `url`, whose mask is in `row`."""
-        pixels = decode_mask(row.mask_rle or b"", row.height_px or 0, row.width_px or 0)
-        write_mask(row.source, pixels, self.folder, self.naming)
+    def encode(self, row: MaskRow, url: str) -> bytes | None:  # noqa: ARG002
+        """Returns the PNG of the image at `url`, whose mask is in `row`; None if it gets none."""
+        return encode_mask_png(decode_mask(row.mask_rle or b"", row.height_px or 0, row.width_px or 0))
+
+    def write(self, images: Sequence[tuple[MaskRow, str]], num_threads: int) -> None:
+        """Writes the files of these images. One listing shows which names are free, so a new file takes one request."""
+        naming = self.output.naming
+        urls = {row.source: file_url(row.source, self.folder, ".png", naming) for row, _ in images}
+        taken = storage.existing_by_listing(urls.values())
+
+        def write_in_order(group: Iterable[tuple[MaskRow, str]]) -> None:
+            for row, image_url in group:
+                if png := self.encode(row, image_url):
+                    is_free = urls[row.source] not in taken
+                    taken.add(urls[row.source])
+                    write_png(row.source, png, self.output.url, naming, folder=self.folder, is_free=is_free)
+
+        with ThreadPoolExecutor(num_threads) as threads:
+            list(threads.map(write_in_order, namesakes(images, lambda each: each[0].source)))
 
 
 def write_image_files(
     writers: Sequence[FileWriter], images: Iterable[tuple[MaskRow, str]], num_threads: int
 ) -> None:
-    """Calls every writer with the row and the URL of each still image that has a mask."""
-
-    def write_in_order(group: Iterable[tuple[MaskRow, str]]) -> None:
-        for row, url in group:
-            if row.frame_index is None and row.mask_rle is not None:
-                for writer in writers:
-                    writer.write(row, url)
-
-    if writers:
-        with ThreadPoolExecutor(num_threads) as threads:
-            list(threads.map(write_in_order, namesakes(images, lambda each: each[0].source)))
+    """Gives every writer the row and the URL of each still image that has a mask."""
+    stills = [(row, url) for row, url in images if row.frame_index is None and row.mask_rle is not None]
+    for writer in writers:
+        writer.write(stills, num_threads)
 
 
 class WriteLostFiles(Stage[LostFiles, str]):

@@ -27,16 +27,14 @@ from gwm.engine.planning import (
     whole_unit,
 )
 from gwm.engine.stage import Stage
-from gwm.formats import ownership
 from gwm.formats.dataset import unit_id
 from gwm.formats.manifest import ShardEntry, input_key, input_versions, write_part
-from gwm.formats.names import cutout_url, delete_image_files, overlay_url
+from gwm.formats.names import cutout_url, delete_image_files, delete_video, overlay_url
 from gwm.inputs.checksums import UNKNOWN
 from gwm.inputs.files import with_size
 from gwm.inputs.kinds import TIFF_SUFFIXES, Source, suffix_of
 from gwm.inputs.layouts import frames_by_video
 from gwm.inputs.metadata_files import described_members
-from gwm.io import storage
 from gwm.masks.chunks import Chunk, ImageChunk, VideoChunk
 from gwm.masks.routing import Router
 from gwm.media.ffmpeg.index import VideoIndex
@@ -235,8 +233,7 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
     def _delete_overlays(self, source: Source) -> None:
         """Deletes a video's overlay and cut-out before more of its masks are computed, so that they are redrawn."""
         for url in (overlay_url(source, self._output), cutout_url(source, self._output)):
-            if storage.exists(url):
-                ownership.delete(url)
+            delete_video(self._output.url, url)
 
 
 def input_unit(sources: Sequence[Source], fingerprint: str) -> str:

@@ -8,6 +8,7 @@ from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.formats import ownership
 from gwm.formats.names import CUTOUTS, file_url, may_be_own_png, video_url
+from gwm.formats.ownership.files import is_own
 from gwm.formats.record import Naming, read_record
 from gwm.inputs.kinds import Source
 from gwm.io import storage
@@ -21,7 +22,8 @@ def check_files_of_inputs(job: Job[SegmentConfig], inputs: JobInputs) -> None:
     """Raises InTheWayError if a user's file has the name of a mask, overlay or cut-out that the job would write.
 
     Two cases are left until the job reaches the file, which is then kept and named. One is a very large output. The
-    other is a PNG that may be gwm's from an interrupted run, as only computing its mask again can show.
+    other is a PNG without a seal that an interrupted run of an earlier version may have written. The files of finished
+    inputs are not read.
     """
     output = job.output.url
     folders = {output: ".mp4"} if job.config.write_files else {}
@@ -38,10 +40,15 @@ def check_files_of_inputs(job: Job[SegmentConfig], inputs: JobInputs) -> None:
         for url in _existing_files_of(source, folders, naming, existing):
             if record is None or url == source.url:
                 raise ownership.InTheWayError(url)
-            if not url.endswith(".png"):
-                ownership.check_replaceable(url)
-            elif not finished.knows(source.name):
-                ownership.check_replaceable(url, partial(may_be_own_png, naming))
+            if not finished.knows(source.name) and not _may_be_own(output, naming, url):
+                raise ownership.InTheWayError(url)
+
+
+def _may_be_own(output: str, naming: Naming, url: str) -> bool:
+    """Whether an interrupted run of this output may have written a PNG or a video."""
+    if url.endswith(".png"):
+        return is_own(url, partial(may_be_own_png, output, naming))
+    return ownership.owns(output, storage.relative(url, output))
 
 
 def _existing_files_of(

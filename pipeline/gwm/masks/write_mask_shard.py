@@ -61,7 +61,7 @@ class WriteMaskShard(LastStage[MaskedChunk]):
         if video and video.clock and self.output.record.settings.writes_times:
             metadata |= video.clock.as_metadata()
         for url, content in unit.files.items():
-            ownership.write_bytes(url, content)
+            ownership.write_bytes(url, content, ownership.proven)
         entry = self.output.write_shard(chunk.unit, table.replace_schema_metadata(metadata))
         num_noai = sum(error.endswith(SKIPPED_FOR_NOAI) for error in filter(None, errors))
         yield Outcome.of(chunk, "done", entry, reason=next(filter(None, errors), ""), num_noai=num_noai)

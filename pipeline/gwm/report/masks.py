@@ -78,7 +78,7 @@ def write_segment_report(
     links = overlay_links(output, entries) if config.write_files else []
     shown = {
         "shards": content_digest(entries),
-        "failures": str([*storage.list_files(storage.join(output.url, "quarantine"))]),
+        "failures": str(output.quarantine_urls()),
         "links": str(links),
         "sections": str([section.state() for section in sections]),
     }
@@ -163,7 +163,7 @@ def _to_label(job: Job[SegmentConfig], rows: Sequence[MaskRow], inputs: Inputs) 
         return rows[:NUM_TO_LABEL]
     rows = varied_rows(rows, NUM_TO_CORRECT)
     lines = "".join(f"{inputs.file_names([row])[0]}\n" for row in rows)
-    ownership.write_bytes(storage.join(job.output.url, TO_CORRECT), lines.encode(errors="replace"))
+    ownership.write_by_product(job.output.url, TO_CORRECT, lines.encode(errors="replace"))
     return rows
 
 

@@ -5,6 +5,7 @@ Only the subpages for large sets of recordings load their images from the output
 """
 
 import base64
+import posixpath
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
@@ -18,6 +19,7 @@ from markupsafe import Markup
 from gwm.common.console import printable, without_secrets
 from gwm.formats import ownership
 from gwm.formats.objects import ObjectList
+from gwm.formats.ownership.files import is_folder_or_broken_link
 from gwm.io import storage
 from gwm.media.legend import Colour
 from gwm.report.curves import HEIGHT, WIDTH, Curve
@@ -147,22 +149,26 @@ class Report:
     """Whether the model can be fitted to examples. If not, only `gwm distill` can correct it."""
 
 
-def update_report(url: str, state: str, content: Callable[[], Report]) -> None:
+def update_report(url: str, state: str, content: Callable[[], Report], *, output: str = "") -> None:
     """Writes the report unless the existing file has the same `state` digest, as after a rerun without changes."""
     if not _shows(url, state):
-        write_report(url, content(), state)
+        write_report(url, content(), state, output=output)
 
 
 def _shows(url: str, state: str) -> bool:
-    if not storage.exists(url):
+    if not storage.exists(url) or is_folder_or_broken_link(url):
         return False
     with storage.open_read(url) as file:
         return f'content="{state}"'.encode() in file.read(HEAD_BYTES)
 
 
-def write_report(url: str, report: Report, state: str = "") -> None:
-    """Writes the report as HTML. `state` is a digest of its content, excluding timings."""
-    ownership.write_bytes(url, render(report, state).encode())
+def write_report(url: str, report: Report, state: str = "", *, output: str = "") -> None:
+    """Writes the report as HTML, unless its user has edited the former one.
+
+    `state` is a digest of its content, excluding timings. `output` is needed only for a page in a subfolder.
+    """
+    output = output or posixpath.dirname(storage.absolute(url))
+    ownership.write_by_product(output, storage.relative(url, output), render(report, state).encode())
 
 
 def render(report: Report, state: str = "") -> str:

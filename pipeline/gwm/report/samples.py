@@ -113,7 +113,7 @@ def mask_to_draw(row: MaskRow, inputs: Inputs, legend: Mapping[str, Colour] | No
 
 def quarantined_units(dataset: Dataset) -> list[FailedInput]:
     """Returns the first MAX_LISTED failed units of work, each with its reason, for the report."""
-    urls = islice(storage.list_files(storage.join(dataset.url, "quarantine")), MAX_LISTED)
+    urls = islice(dataset.quarantine_urls(), MAX_LISTED)
     return list(in_order(_read_record, urls, READERS))
 
 

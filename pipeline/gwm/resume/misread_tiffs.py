@@ -99,7 +99,7 @@ class MisreadTiffs:
         digests = [_digest(name, check) for name in names for check in self._due_checks(name)]
         content = b"".join(digests)
         url = storage.join(self._output.url, FOLDER, CHECKED_FOLDER, hashlib.sha256(content).hexdigest())
-        ownership.write_bytes(url, content)
+        ownership.write_bytes(url, content, ownership.proven)
         self._checked.update(digests)
 
     def _is_unchecked(self, source: Source) -> bool:

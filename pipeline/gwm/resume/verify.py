@@ -3,6 +3,8 @@
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import PurePosixPath
 from typing import Literal
 
 import pyarrow as pa
@@ -10,11 +12,11 @@ import pyarrow.parquet as pq
 
 from gwm.common.console import Progress, print_result
 from gwm.common.errors import GwmError
-from gwm.formats import manifest, ownership
+from gwm.formats import layouts, manifest, ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.input_index import Manifest
 from gwm.formats.manifest import READERS, ShardEntry, is_unit, shard_entry, unit_of
-from gwm.formats.side_files import PATHS, SideFiles
+from gwm.formats.side_files import PATHS, SIDE_FILES, SideFiles
 from gwm.io import storage
 from gwm.io.listing import in_order
 from gwm_model.errors import first_line
@@ -24,7 +26,7 @@ OURS = re.compile(
     r"ledger/checked(-tiffs)?/[0-9a-f]+|dataset\.json|ledger/[^/]+\.parquet"
     r"|(summary|progress)[-\w]*\.json|(shards|skipped)/[^/]+\.parquet"
     r"|quarantine/[^/]+\.json|mlflow\.db(-\w+)?|mlflow_artifacts/.+|report\.html|(model|models)/.+|.+\.(png|mp4|mov)"
-    r"|(.*/)?\.gwm_(export|replaced).*"
+    r"|(.*/)?\.gwm_(export|replaced|files).*"
     rf"|to_correct\.txt|(object-limit|unfamiliar-images)/[^/]+|chunk-sizes/\d+|(validation|regions)\.json|{PATHS.pattern}"
 )
 """Paths that gwm writes into a dataset."""
@@ -80,7 +82,7 @@ def verify(url: str, *, repair: bool = False) -> list[str]:
     for problem in problems:
         print_result(f"{problem.url}: {problem.reason}\n")
     if repair:
-        problems = _repair(problems)
+        problems = _repair(dataset, problems)
     if repair or not problems:
         manifest.replace_parts(dataset.url, parts, entries)
         totals = manifest.totals(entries)
@@ -92,15 +94,26 @@ def verify(url: str, *, repair: bool = False) -> list[str]:
     return [f"{problem.url}: {problem.reason}" for problem in problems]
 
 
-def _repair(problems: list[Problem]) -> list[Problem]:
+def _repair(dataset: Dataset, problems: list[Problem]) -> list[Problem]:
     """Deletes gwm's own files whose remedy is removal, and returns the problems that remain."""
     remaining = []
     for problem in problems:
-        if problem.remedy == "remove" and ownership.delete(problem.url):
+        if problem.remedy == "remove" and ownership.delete(problem.url, partial(_has_own_name, dataset)):
             print_result(f"{problem.url}: removed\n")
         elif problem.remedy != "rewrite the manifest":
             remaining.append(problem)
     return remaining
+
+
+def _has_own_name(dataset: Dataset, url: str) -> bool:
+    """Whether gwm has computed a file's name for this dataset, and not for another output inside its folder."""
+    path = PurePosixPath(storage.relative(url, dataset.url))
+    if ownership.HALF_WRITTEN.fullmatch(path.name):
+        folders = [folder for folder in path.parents[:-1] if str(folder) != "model"]
+        return not storage.existing(
+            storage.join(dataset.url, str(folder), ownership.RECORD) for folder in folders
+        )
+    return layouts.MASKS.has_computed_name(str(path)) or SIDE_FILES.has_computed_name(str(path))
 
 
 def _expected(parts: Sequence[str]) -> tuple[dict[str, list[ShardEntry]], list[Problem]]:

@@ -57,8 +57,9 @@ class RegionsOfInterest:
 
     def keep_in(self, output: Dataset) -> None:
         """Saves the regions as regions.json. Raises GwmError if they changed for an input that may already be done."""
-        url = storage.join(output.url, FILE)
-        if not output.record.has_roi or storage.create_bytes(url, json.dumps(self._by_option).encode()):
+        if not output.record.has_roi or ownership.create_file(
+            output.url, FILE, json.dumps(self._by_option).encode()
+        ):
             return
         if (before := RegionsOfInterest.of(output))._by_option != self._by_option:
             if not output.record.settings.converts_roi_units and before._by_option == self._without_units():
@@ -74,7 +75,7 @@ class RegionsOfInterest:
                     f"decode.ignore{changed[0] and f' for {changed[0]}'}: choose another output, or use the original "
                     "regions."
                 )
-            ownership.write_json(url, self._by_option)
+            ownership.write_json(output.url, FILE, self._by_option)
 
     def watched(
         self, name: str, source_px: tuple[int, int], size_px: tuple[int, int] | None = None

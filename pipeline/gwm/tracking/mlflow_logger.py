@@ -3,11 +3,12 @@
 import os
 import queue
 import re
+import sqlite3
 import tempfile
 import threading
 import time
 from collections.abc import Callable, Collection, Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
@@ -16,10 +17,10 @@ from gwm.common.console import inform, say, say_once, version, without_secrets
 from gwm.common.errors import GwmError, causes_of, missing_package
 from gwm.common.fingerprint import flatten
 from gwm.config import EvaluateConfig, TrackingConfig, TrainTrackingConfig
-from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import ShardEntry, content_digest
 from gwm.formats.model import Model
+from gwm.formats.ownership.layout import OWN_STORE
 from gwm.formats.shard_index import ShardIndex
 from gwm.io import storage
 from gwm.tracking.mlflow_models import FOLDER, SegmenterFiles, find_logged_model, log_segmenter
@@ -48,7 +49,6 @@ ATTEMPTS = 3
 SECONDS_BEFORE_RETRY = 1.0
 SECONDS_BETWEEN_BATCHES = 1.0
 SQLITE = re.compile(r"sqlite(?:\+\w+)?:///([^?]+)")
-OWN_STORE = "mlflow.db"
 FINISH_TIMEOUT_S = 30.0
 MODEL_TIMEOUT_S = 600.0
 """The timeout for uploading a model, which has some hundred megabytes and is worth waiting for."""
@@ -99,7 +99,7 @@ class MlflowLogger:
                     "with tracking.uri=."
                 )
                 return MlflowLogger(None)
-            if not ownership.is_own(store := storage.join(output, OWN_STORE)):
+            if storage.exists(store := storage.join(output, OWN_STORE)) and not _is_own_store(store):
                 say(
                     f"gwm: not tracked: gwm did not write {store}, so name a store or a server with tracking.uri=."
                 )
@@ -386,3 +386,18 @@ def _cause(error: BaseException) -> str:
         if isinstance(inner, OSError) and isinstance(inner.strerror, str):
             return f"{inner.strerror}: {inner.filename}" if inner.filename else inner.strerror
     return f"{type(error).__name__}: {first_line(error)}"
+
+
+def _is_own_store(url: str) -> bool:
+    """Whether an SQLite file is an MLflow store with a run of gwm, or one without any run yet."""
+    try:
+        with closing(sqlite3.connect(storage.absolute(url))) as store:
+            tables = {
+                name for (name,) in store.execute("SELECT name FROM sqlite_master WHERE type = 'table'")
+            }
+            if not {"runs", "tags"} <= tables:
+                return not tables or "experiments" in tables  # its creation was interrupted
+            has_own_run = store.execute("SELECT 1 FROM tags WHERE key LIKE 'gwm.%'").fetchone()
+            return bool(has_own_run) or not store.execute("SELECT 1 FROM runs").fetchone()
+    except sqlite3.Error:
+        return False

@@ -124,7 +124,7 @@ def copy_segmenter(url: str, to: str) -> str:
     for name in FILES:
         source = storage.join(url, name)
         if name in (WEIGHTS_FILE, CONFIG_FILE) or storage.exists(source):
-            ownership.write_bytes(storage.join(to, name), storage.read_bytes(source))
+            ownership.write_bytes(storage.join(to, name), storage.read_bytes(source), ownership.never)
     return to
 
 

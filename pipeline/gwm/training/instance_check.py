@@ -7,6 +7,7 @@ import numpy as np
 
 from gwm.formats import ownership
 from gwm.formats.instance_record import InstanceRecord, picture_urls
+from gwm.io import storage
 from gwm.media.pictures import encode_jpeg, overlay_objects
 from gwm.training.batches import BatchLoader
 from gwm.training.instance_labels import Labels
@@ -50,13 +51,14 @@ def calibrate_head(
         )
     threshold = head.settings.calibration.threshold
 
+    output = loader.config.output
     shown_frames = []
     num_shown = loader.config.report.num_samples // 2
     for number, index in enumerate(_from_worst_to_best(comparisons, num_shown)):
         kept = [found for found in detections[index] if found.confidence >= threshold]
-        urls = picture_urls(loader.config.output, number)
+        urls = picture_urls(output, number)
         for url, picture in zip(urls, _pictures(held_out.frames[index], kept), strict=True):
-            ownership.write_bytes(url, picture)
+            ownership.write_by_product(output, storage.relative(url, output), picture)
         frame_id = held_out.frame_ids[index]
         (video,) = loader.flow.sources([frame_id])
         _, frame_index, *_ = loader.reader.read_image(frame_id)

@@ -313,4 +313,4 @@ def _read_outlines(url: str, crop: Crop) -> Outlines | None:
 
 def _write_outlines(url: str, outlines: Outlines) -> None:
     content = json.dumps(outlines.scores).encode() + b"\n" + outlines.objects.tobytes()
-    ownership.write_bytes(url, zlib.compress(content))
+    ownership.write_bytes(url, zlib.compress(content), ownership.proven)

@@ -10,7 +10,7 @@ from gwm.engine.job import Job
 from gwm.engine.resolve import resolve
 from gwm.engine.run import Run, SharedOptions, uses_ray
 from gwm.engine.workload import Workload
-from gwm.formats import ownership
+from gwm.formats import layouts, ownership
 from gwm.formats.checkpoints import CHECKPOINTS, INITIAL_MODEL, Checkpoints, TrainingState, step_of
 from gwm.formats.flow_reader import (
     STEP_FRAMES,
@@ -99,7 +99,7 @@ def begin_training(config: TrainConfig, *, adds_probe: bool = True) -> TrainingP
     if job.model is not None:
         config = replace(config, segmenter=segmenter.config)
         if not is_finished and adds_probe:
-            write_segmenter(segmenter, storage.join(job.output.url, INITIAL_MODEL))
+            write_segmenter(segmenter, ownership.mark_nested(storage.join(job.output.url, INITIAL_MODEL)))
     job = replace(job, config=config, values={**job.values, "num_steps": num_steps})
     return TrainingPlan(job=job, flow=flow, segmenter=segmenter, workload=workload, is_finished=is_finished)
 
@@ -190,8 +190,9 @@ def _reopen(job: Job[TrainConfig]) -> None:
         raise GwmError(
             f"{output} has no checkpoint to continue from: train into another output with initial_model={output}."
         )
+    ownership.check_nested_outputs(output, layouts.TRAINING)
     earlier = copy_segmenter(output, storage.join(output, f"step-{step_of(checkpoint.name)}"))
-    ownership.delete(storage.join(output, CONFIG_FILE))
+    ownership.delete(storage.join(output, CONFIG_FILE), ownership.proven)  # it was just copied
     say(f"gwm: training continues to step {job.config.num_steps:,}; the model so far is kept in {earlier}.")
 
 
@@ -265,5 +266,5 @@ def train_segmenter(run: Run, training: TrainingPlan) -> TrainingState:
             else:
                 train_worker(work, Ranks())
         log.check_finished()
-    ownership.delete_temporary_files(job.output.url, "train")
+    ownership.delete_temporary_files(job.output.url, layouts.TRAINING)
     return log.state

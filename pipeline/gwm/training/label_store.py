@@ -91,8 +91,8 @@ class LabelStore:
             table = pa.table({"frame_id": [*self._unwritten], "size": [*map(len, self._unwritten.values())]})
             index = parquet_bytes(table, write_page_checksum=True)
             url = storage.join(self._url, f"{hashlib.sha256(index + labels).hexdigest()[:32]}.parquet")
-            ownership.write_bytes(_labels_url(url), labels)
-            ownership.write_bytes(url, index)
+            ownership.write_bytes(_labels_url(url), labels, ownership.proven)
+            ownership.write_bytes(url, index, ownership.proven)
             self._index([self._places_in(url, table)])
             self._unwritten = {}
 

@@ -11,7 +11,6 @@ from gwm.common.console import Progress, inform, say
 from gwm.common.errors import GwmError
 from gwm.formats import ownership
 from gwm.formats.checkpoints import TrainingState
-from gwm.io import storage
 from gwm.tracking.mlflow_logger import MlflowLogger
 
 Event = dict[str, Any]
@@ -92,7 +91,7 @@ class TrainingLog:
             inform(f"gwm: saved a checkpoint at step {event['saved']}.")
         elif "picture" in event:
             name = f"pictures/step_{event['step']:06d}.jpg"
-            ownership.write_bytes(storage.join(self.output, name), event["picture"])
+            ownership.write_by_product(self.output, name, event["picture"])
             self.logger.log_picture("regions", event["picture"], step=event["step"])
 
     def check_finished(self) -> None:

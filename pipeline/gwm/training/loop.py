@@ -310,7 +310,7 @@ def add_validation_probes(segmenter: Segmenter, split: VideoSplit | None) -> Non
 
 def publish(segmenter: Segmenter, state: TrainingState, output: str) -> None:
     """Writes the history and the finished segmenter to `output`; segmenter.json comes last and marks it as done."""
-    ownership.write_json(storage.join(output, METRICS_FILE), state.history)
+    ownership.write_by_product(output, METRICS_FILE, storage.encode_json(state.history))
     write_segmenter(segmenter, output)
 
 

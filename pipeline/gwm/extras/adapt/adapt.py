@@ -11,6 +11,7 @@ from gwm.common.console import say
 from gwm.config import AdaptConfig
 from gwm.engine.run import SharedOptions, open_run
 from gwm.extras.adapt import steps
+from gwm.extras.adapt.layout import ADAPTATION
 from gwm.extras.adapt.plan import plan_learning
 from gwm.formats import ownership
 from gwm.formats.validation import read_validation
@@ -24,7 +25,8 @@ def adapt(config: AdaptConfig) -> dict[str, Any]:
     plan = plan_learning(config)
     job = plan.job
     if plan.is_finished:
-        ownership.delete_temporary_files(job.output.url, "adapt")  # of a run that was killed at its very end
+        # A run that was killed at its very end has left them.
+        ownership.delete_temporary_files(job.output.url, ADAPTATION)
         units = {"done": 0, "skipped": 1, "quarantined": 0}
         summary = {"command": "adapt", "output": job.output.url, "units": units, "seconds": {"total": 0.0}}
         return summary | read_validation(job.output.url) | store_again(job, 0)

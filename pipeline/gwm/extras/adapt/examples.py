@@ -121,7 +121,7 @@ def fit_to_examples(
     """Fits a model's foreground to example masks, and writes the scores of the fit into the output."""
     config, url = job.config, job.output.url
     inform(f"gwm: fitting the model to {counted(len(examples), 'example')}.")
-    write_segmenter(start, storage.join(url, WITHOUT_EXAMPLES))
+    write_segmenter(start, ownership.mark_nested(storage.join(url, WITHOUT_EXAMPLES)))
     # The driver of a cluster may have no GPU.
     device = torch_device(config.placement.see_photographs) if usable_gpus() else "cpu"
     learner = example_learner(start.to(device), inputs, config.decode, config.precision)
@@ -221,7 +221,7 @@ def fit_instance_head(
     executor: Executor, job: Job[AdaptConfig], start: Segmenter, examples: BoxedExamples
 ) -> Segmenter:
     """Fits a model's instance head to example boxes on a worker, and writes the scores of the fit into the output."""
-    write_segmenter(start, storage.join(job.output.url, WITHOUT_EXAMPLES))
+    write_segmenter(start, ownership.mark_nested(storage.join(job.output.url, WITHOUT_EXAMPLES)))
     stage = FitToBoxes(start, examples.images, job.config.precision)
     with Progress("examples", unit="per cent", total=100, per_unit=100) as progress:
         head, expected = executor.run_single(stage, tuple(examples.images))
@@ -256,9 +256,7 @@ def _names_by_identity(pictures: Iterable[Picture]) -> dict[str, str]:
 
 def write_labelled(url: str, examples: Sequence[Picture]) -> None:
     """Writes the names of the labelled inputs beside a model."""
-    ownership.write_json(
-        storage.join(url, LABELLED), [(each.source.name, each.frame_index) for each in examples]
-    )
+    ownership.write_json(url, LABELLED, [(each.source.name, each.frame_index) for each in examples])
 
 
 def chosen_class_id(truth: ObjectTruth, chosen: Sequence[str]) -> int | None:
@@ -274,5 +272,5 @@ def _record_fit(job: Job[AdaptConfig], validation: Mapping[str, Any], examples: 
     write_validation(url, validation)
     write_labelled(url, examples)
     if job.model is not None and storage.exists(typical := storage.join(job.model.url, TYPICAL)):
-        ownership.write_bytes(storage.join(url, TYPICAL), storage.read_bytes(typical))
+        ownership.write_file(url, TYPICAL, storage.read_bytes(typical))
     inform(f"gwm: {what_to_expect(validation['examples'])}")

@@ -18,12 +18,13 @@ from gwm.config import AdaptConfig, DecodeConfig, PrepareConfig, TrainConfig
 from gwm.engine.job import Job
 from gwm.engine.run import Run
 from gwm.engine.workload import Workload
+from gwm.extras.adapt.layout import MOTION_WORK, VIDEO_LIST
 from gwm.extras.adapt.photographs import Measured
 from gwm.extras.adapt.plan import CLIP_FRAMES, LearningPlan, flow_estimator
 from gwm.extras.adapt.sampled_motion import LARGER_SCALE, has_small_objects, lengths
 from gwm.flow.job import compute_flow, flow_job
-from gwm.formats import ownership
-from gwm.formats.dataset import SKIPPED, Dataset
+from gwm.formats import layouts, ownership
+from gwm.formats.dataset import Dataset
 from gwm.formats.flow_reader import FlowDataset, open_flow_dataset
 from gwm.formats.model import Model, fresh_segmenter, write_segmenter
 from gwm.formats.validation import read_validation, write_validation
@@ -70,6 +71,7 @@ def learn_from_motion(
     job = replace(job, config=replace(job.config, segmenter=larger))
     config = run.options.applied_to(train_config(job, objective, flow, work))
     config = in_small_steps(config) if is_short(flow.num_frames, config.output) else config
+    ownership.mark_nested(config.output)
     training = begin_training(config, adds_probe=False)
     if not training.is_finished:
         train_segmenter(run, training)
@@ -107,7 +109,7 @@ def flow_of_videos(
     )
     prepare = run.options.applied_to(
         PrepareConfig(
-            videos=storage.join(work, "videos.txt"),
+            videos=storage.join(config.output, VIDEO_LIST),
             output=storage.join(work, "flow"),
             decode=decode,
             estimate_flow=flow_estimator(config),
@@ -116,7 +118,7 @@ def flow_of_videos(
         )
     )
     if is_useless(prepare, videos):
-        ownership.delete_own_files(work, ["videos.txt", "flow/", "model/", "start/"])
+        ownership.delete_declared(config.output, MOTION_WORK)
     if Dataset.found(storage.join(work, "model")):  # a training goes on with the flow that it began with
         return open_flow_dataset(prepare.output)
     if begun := Dataset.found(prepare.output):  # an earlier version had fewer candidates, and longer clips
@@ -125,11 +127,14 @@ def flow_of_videos(
         clips = {"clip_frames": CLIP_FRAMES // 2} if are_sampled(videos, config) else {}
     prepare = replace(prepare, decode=replace(prepare.decode, **clips))
     max_frames = max(1, config.max_frames * prepare.decode.clip_frames // CLIP_FRAMES)
-    ownership.write_bytes(prepare.videos, "\n".join(public_url(video.url) for video in videos).encode())
+    ownership.mark_nested(prepare.output)
+    ownership.write_file(
+        config.output, VIDEO_LIST, "\n".join(public_url(video.url) for video in videos).encode()
+    )
 
     # Unlike that file, `videos` have their clips' times, and the signatures that no file may hold.
     add_flow(run, replace(prepare, max_frames=max(1, round(MOVING_SHARE * max_frames))), videos)
-    ownership.delete_own_files(prepare.output, [f"{SKIPPED}/"])  # these clips come first now
+    ownership.delete_declared(prepare.output, layouts.SKIPPED_UNITS)  # these clips come first now
     output = add_flow(run, replace(prepare, skip_motionless=False, max_frames=max_frames), videos)
     if next(output.shards(), None) is None:
         first = "".join(f" ({record['reason']})" for record in output.quarantined()[:1])
@@ -188,7 +193,7 @@ def train_config(
             fresh = with_fresh_head(job.model.segmenter(), config.segmenter)
             segmenter = fresh.config
             if not storage.exists(storage.join(start, CONFIG_FILE)):  # a rerun goes on from the same head
-                write_segmenter(fresh, start)
+                write_segmenter(fresh, ownership.mark_nested(start))
     output = storage.join(work, "model")
     begun, may_quantise = Dataset.found(output), config.precision in ("auto", "int8")
     return TrainConfig(

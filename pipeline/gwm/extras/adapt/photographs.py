@@ -10,6 +10,7 @@ from gwm.common.errors import GwmError
 from gwm.config import AdaptConfig
 from gwm.engine.job_run import JobRun
 from gwm.extras.adapt.see_photographs import Photographs, SeenPhotograph, SeePhotographs
+from gwm.formats import ownership
 from gwm.formats.model import Model, fresh_segmenter, write_segmenter, write_typical
 from gwm.inputs.kinds import Source
 from gwm.io import storage
@@ -48,7 +49,9 @@ def learn_from_photographs(
         fresh = fresh_segmenter(replace(config.segmenter, architecture="linear", num_masks=2))
         start = storage.join(run.job.output.url, "work", "start")
         # Ray's workers need not fetch the backbone's weights
-        model = Model.of(fresh, start, write_segmenter(fresh, start) if run.executor.on_ray else "")
+        model = Model.of(
+            fresh, start, write_segmenter(fresh, ownership.mark_nested(start)) if run.executor.on_ray else ""
+        )
     seen = seen_photographs(run, model, photographs, has_learned=has_learned)
     features = [torch.from_numpy(each.features) for each in seen]
     pseudo_labels = [[*map(torch.from_numpy, each.pseudo_labels)] for each in seen]

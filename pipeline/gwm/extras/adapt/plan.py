@@ -17,6 +17,7 @@ from gwm.engine.workload import Workload
 from gwm.extras.adapt.example_files import ExampleLabels, read_examples
 from gwm.extras.adapt.example_images import ExampleSearch, InputSearch, read_example
 from gwm.extras.adapt.examples import BoxedExamples, read_boxed_examples
+from gwm.extras.adapt.layout import ADAPTATION
 from gwm.flow.estimate_flow import load_estimator
 from gwm.formats.dataset import Dataset
 from gwm.formats.model import (
@@ -174,7 +175,7 @@ def open_job(
     contents |= {"examples_sha256": examples_sha256} if examples_sha256 else {}
     existing = read_record(config.output)
     config = replace(config, segmenter=with_original_architecture(config.segmenter, existing))
-    job = resolve("adapt", config, existing, contents, model=start, sources=sources)
+    job = resolve("adapt", config, existing, contents, layout=ADAPTATION, model=start, sources=sources)
     check_job_precision(job)
     return job.without("precision"), objective  # still images are fitted in one piece, so no model mixes two
 

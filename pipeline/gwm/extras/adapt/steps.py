@@ -18,6 +18,7 @@ from gwm.engine.progress import JobProgress, write_summary
 from gwm.engine.run import Run
 from gwm.engine.workload import Workload
 from gwm.extras.adapt.examples import fit_instance_head, fit_to_examples, without_examples
+from gwm.extras.adapt.layout import ADAPTATION
 from gwm.extras.adapt.motion import input_scale, learn_from_motion
 from gwm.extras.adapt.photographs import CachedLogits, Measured, learn_from_photographs
 from gwm.extras.adapt.plan import LearningPlan, forecast
@@ -26,7 +27,6 @@ from gwm.formats import ownership
 from gwm.formats.model import FALLBACK_MARK, Model, builtin_segmenter, describe_backbone, write_segmenter
 from gwm.formats.record import update_record
 from gwm.formats.validation import read_validation, write_validation
-from gwm.io import storage
 from gwm_model.networks.segmenter import Segmenter
 
 HEAD_LOST = (
@@ -68,7 +68,7 @@ def learn(
 ) -> tuple[Learned, dict[str, Any]]:
     """Takes these steps, or those of the plan; writes and returns the model, with its report and its summary."""
     if steps is None and not plan.only_fits_examples:
-        ownership.delete(storage.join(plan.job.output.url, FALLBACK_MARK))  # of a run that was killed
+        ownership.delete_file(plan.job.output.url, FALLBACK_MARK)  # of a run that was killed
         inform(f"gwm: {forecast(plan.job.config, len(plan.photographs), len(plan.videos))}")
     began, job = time.monotonic(), plan.job.begin()
     if plan.listing and not job.output.record.listing:
@@ -88,6 +88,7 @@ def learn(
     if "motion_agreement" in validation:
         run.logger.log_metrics({"motion_agreement": validation["motion_agreement"]}, step=last_step)
     stored = run.store_model(model, last_step)
+    ownership.delete_temporary_files(url, ADAPTATION)
     summary = write_summary(
         job,
         counts={"done": 1},
@@ -100,7 +101,6 @@ def learn(
         **stored,
     )
     JobProgress(job.command, url, unit="photographs", total=num_photographs).write_finished()
-    ownership.delete_temporary_files(url, "adapt")
     return replace(learned, model=model), summary
 
 

@@ -33,8 +33,9 @@ from gwm.extras.demo.scenes import (
     write_video,
 )
 from gwm.extras.evaluate.evaluate import evaluate
+from gwm.extras.evaluate.plan import LAYOUT as SCORES
 from gwm.extras.export.times import arrow_table
-from gwm.formats import ownership
+from gwm.formats import layouts, ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import Inputs
 from gwm.io import storage
@@ -47,8 +48,8 @@ from gwm_model.config import RAFT_VARIABLE
 NEW_SCENES = "new-scenes"
 """The folder with images of scenes that training does not see, their true masks, and both models' masks."""
 NUM_NEW_SCENES = 6
-JOBS = {"flow": "prepare", "model": "train", "masks": "segment", "scores": "evaluate"}
-"""The folders of the demo's outputs, with the commands that write them."""
+JOBS = {"flow": layouts.FLOW, "model": layouts.TRAINING, "masks": layouts.MASKS, "scores": SCORES}
+"""The folders of the demo's outputs, with their layouts."""
 
 
 def demo(output: str, videos: str | None = None) -> dict[str, Any]:
@@ -104,9 +105,9 @@ def demo(output: str, videos: str | None = None) -> dict[str, Any]:
 
 def _check_folder(output: str, *, renders_scenes: bool) -> None:
     """Raises InTheWayError if a user's file has a name that the demo or one of its jobs needs."""
-    ownership.check_output(output, "demo")
-    for folder, command in JOBS.items():
-        ownership.check_output(storage.join(output, folder), command)
+    ownership.check_output(output, ownership.Layout())
+    for folder, layout in JOBS.items():
+        ownership.check_output(storage.join(output, folder), layout)
     if renders_scenes and Dataset.found(storage.join(output, "flow")) is None:  # these come after the flow
         for folder in (NEW_SCENES, RECORDING):
             for url in storage.list_files(storage.join(output, folder)):
@@ -150,7 +151,7 @@ def demo_recording(folder: str) -> dict[str, float]:
     video, truth, found = (Path(folder, name) for name in ("visitors.mp4", "visitors.txt", "found"))
     if not video.exists():
         scene = render_recording()
-        ownership.write_bytes(str(truth), mot_text(scene.object_ids).encode())
+        ownership.write_bytes(str(truth), mot_text(scene.object_ids).encode(), ownership.never)
         write_video(video, scene.frames, RECORDING_FPS)
     segment(SegmentConfig(images=str(video), output=str(found), write_objects=True))
     scores = evaluate(EvaluateConfig(masks=str(found), data=str(truth), output=f"{folder}/scores"))

@@ -99,5 +99,5 @@ def demo_summary(
         **({RECORDING: recording} if recording else {}),
         **({"new_scenes": new_scenes} if new_scenes else {}),
     }
-    ownership.write_json(below("summary.json"), summary)
+    ownership.write_by_product(below(), "summary.json", storage.encode_json(summary))
     return summary

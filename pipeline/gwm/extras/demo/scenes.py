@@ -113,7 +113,7 @@ def write_video(path: str | Path, frames: UInt8[np.ndarray, "T H W 3"], fps: int
     """Writes an H.264 mp4 of high quality; height and width must be even. A kill leaves no part of it at `path`."""
     # The demo renders only the videos that are missing.
     with (
-        ownership.open_write(str(path), ownership.recorded) as file,
+        ownership.open_write(str(path), ownership.proven) as file,
         av.open(file.name, "w", "mp4") as container,
     ):
         stream = container.add_stream("libx264", rate=Fraction(fps), options={"crf": "12"})
@@ -129,8 +129,10 @@ def write_davis_layout(root: str | Path, scenes: Mapping[str, Scene]) -> None:
     for name, scene in scenes.items():
         for index, (frame, mask) in enumerate(zip(scene.frames, scene.masks, strict=True)):
             stem = f"480p/{name}/{index:05d}"
-            ownership.write_bytes(f"{root}/JPEGImages/{stem}.jpg", encode_jpeg(frame, quality=95))
-            ownership.write_bytes(f"{root}/Annotations/{stem}.png", encode_mask_png(mask))
+            ownership.write_bytes(
+                f"{root}/JPEGImages/{stem}.jpg", encode_jpeg(frame, quality=95), ownership.never
+            )
+            ownership.write_bytes(f"{root}/Annotations/{stem}.png", encode_mask_png(mask), ownership.never)
 
 
 def _draw_layers(

@@ -48,7 +48,7 @@ def write_corrections(url: str, images: Mapping[str, CorrectedImage]) -> None:
         }
         for name, image in images.items()
     }
-    ownership.write_json(url, {"corrected_images": content})
+    ownership.write_bytes(url, storage.encode_json({"corrected_images": content}), ownership.proven)
 
 
 def read_corrections(url: str) -> dict[str, CorrectedImage]:

@@ -21,6 +21,7 @@ from gwm.extras.adapt.examples import NO_OUTLINES, BoxedExamples, chosen_class_i
 from gwm.extras.adapt.plan import say_if_outdated
 from gwm.extras.distill.assessment import Assess, Assessment
 from gwm.extras.distill.classes import class_faults, class_warning
+from gwm.extras.distill.layout import DISTILLATION
 from gwm.extras.distill.motion import correct_by_motion
 from gwm.extras.distill.motion_check import motion_warning
 from gwm.extras.distill.motion_report import motion_record
@@ -92,7 +93,7 @@ def distill(config: DistillConfig) -> dict[str, Any]:
             _make_detector(run, plan, training, network)
         else:
             say_if_outdated(plan.config, plan.first_inputs)
-        ownership.delete_temporary_files(output, "distill")
+        ownership.delete_temporary_files(output, DISTILLATION)
         detector = Model.open(output)
         record = _validated_record(run, plan, detector, validation)
         run.logger.log_metrics(_metrics(record), step=record["steps"])
@@ -134,8 +135,8 @@ def _make_detector(run: Run, plan: DistillPlan, training: TrainConfig, network: 
         **assessment.figures,
     }
     write_pictures(output, assessment.differences)
-    ownership.write_json(storage.join(output, METRICS_FILE), trained.state.history)
-    ownership.write_json(storage.join(output, RECORD), record)
+    ownership.write_json(output, METRICS_FILE, trained.state.history)
+    ownership.write_json(output, RECORD, record)
     write_segmenter(assessment.detector, output)
 
 
@@ -160,7 +161,7 @@ def _train_with_teacher(
         example_images=teacher.segmenter().example_images,
     )
     state = train_detector(run, training, untrained, sample, teacher)
-    ownership.write_json(storage.join(plan.config.output, LABELLED), read_labelled(teacher.url))
+    ownership.write_json(plan.config.output, LABELLED, read_labelled(teacher.url))
     record = {"teacher": without_secrets(teacher.url), "labelled_images": len(sample.titles)}
     if sample.references:
         record["motion"] = motion_record(sample, plan.config)
@@ -204,7 +205,7 @@ def _validated_record(
                 f"The teacher in {record['teacher']} is gone: score the detector alone with gwm evaluate."
             )
         record["validation"] = validation.score(run, teacher, plan.config.tiles, detector)
-        ownership.write_json(url, record)
+        ownership.write_by_product(plan.config.output, RECORD, storage.encode_json(record))
     return record
 
 

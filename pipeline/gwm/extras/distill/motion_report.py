@@ -28,7 +28,7 @@ def motion_record(sample: LabelledSample, config: DistillConfig) -> dict[str, An
         _, added, removed = frames[name]
         colours = [ADDED_COLOUR] * len(added) + [REMOVED_COLOUR] * len(removed)
         picture = picture_with_boxes(sample.image(name), [*added, *removed], colours)
-        ownership.write_bytes(_picture_url(config.output, number), picture)
+        ownership.write_by_product(config.output, _picture_path(number), picture)
     return {
         "videos": len(sample.references),
         "static_videos": len(sample.static_videos()),
@@ -55,7 +55,7 @@ def motion_blocks(output: str, summary: Mapping[str, Any]) -> list[Block]:
     samples = [
         Sample(name=title, pictures={"added and removed": picture})
         for number, title in enumerate(motion["most_changed"])
-        if (picture := storage.read_if_present(_picture_url(output, number)))
+        if (picture := storage.read_if_present(storage.join(output, _picture_path(number))))
     ]
     if not (check := summary.get("motion_check")):
         return [Block(title="Motion", text=text, samples=samples)]
@@ -71,5 +71,5 @@ def _per_cent(share: float | None) -> str:
     return "" if share is None else f"{100 * share:.0f}"
 
 
-def _picture_url(output: str, number: int) -> str:
-    return storage.join(output, "pictures", f"{number}-motion.jpg")
+def _picture_path(number: int) -> str:
+    return f"pictures/{number}-motion.jpg"

@@ -6,6 +6,7 @@ from gwm.common.console import inform
 from gwm.config import EstimateFlowConfig, PrepareConfig, TrainConfig
 from gwm.engine.resources import flow_network, torch_device
 from gwm.extras.distill.plan import DistillPlan
+from gwm.formats import ownership
 from gwm.formats.flow_reader import steps_for
 from gwm.formats.record import read_record
 from gwm.io import storage
@@ -31,7 +32,7 @@ def train_own_teacher(plan: DistillPlan) -> None:
         on_gpu = torch_device(config.placement.segment_images) == "cuda"
         flow = PrepareConfig(
             videos=config.images,
-            output=flow_url,
+            output=ownership.mark_nested(flow_url),
             estimate_flow=EstimateFlowConfig(estimator=flow_network(on_gpu)),
             max_frames=num_frames,
         )
@@ -40,7 +41,7 @@ def train_own_teacher(plan: DistillPlan) -> None:
     is_brief = config.num_steps < steps_for(num_frames, has_probe=True, batch_size=config.batch_size)
     training = TrainConfig(
         flow=flow_url,
-        output=plan.teacher_url,
+        output=ownership.mark_nested(plan.teacher_url),
         num_steps=config.num_steps if is_brief else 0,
         num_workers=config.num_workers,
         batch_size=config.batch_size,

@@ -18,6 +18,8 @@ from gwm.extras.adapt.example_files import ExampleLabels, read_examples
 from gwm.extras.adapt.example_images import InputSearch
 from gwm.extras.adapt.examples import SIDE_PX, BoxedExamples, read_boxed_examples
 from gwm.extras.adapt.plan import inputs_of
+from gwm.extras.distill.layout import DISTILLATION
+from gwm.formats import ownership
 from gwm.formats.model import Model
 from gwm.formats.record import read_record, update_record
 from gwm.formats.settings import OutputSettings
@@ -125,6 +127,7 @@ class DistillPlan:
     def begin(self) -> None:
         """Creates the output, and records its inputs so that a rerun notices changes."""
         record = self.job.begin().output.record
+        ownership.mark_nested(self.work_url())
         if not record.listing:
             digests = {
                 "listing": listing_digest(self.first_inputs),
@@ -217,7 +220,7 @@ def plan_distillation(config: DistillConfig) -> DistillPlan:
         "classes": json.dumps(labels.objects.classes if labels.objects else []),
     }
     begun = read_record(config.output)
-    job = resolve("distill", config, begun, contents, model=model, sources=first_inputs)
+    job = resolve("distill", config, begun, contents, layout=DISTILLATION, model=model, sources=first_inputs)
     job.check_output()
     options = replace(SharedOptions.of(config), decode=job.config.decode)
     settings = begun.settings if begun else OutputSettings()

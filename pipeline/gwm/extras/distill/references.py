@@ -1,5 +1,6 @@
 """The reference frames of a video: a few copies from all over it, which show what moves there and what never does."""
 
+import posixpath
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
@@ -51,7 +52,7 @@ class References(NamedTuple):
 def write_references(folder: str, videos: Iterable[References]) -> None:
     """Writes the index of a folder of reference frames beside it."""
     index = {video.input_name: (video.is_sampled, video.duration_s) for video in videos}
-    ownership.write_json(f"{folder}.json", {"reference_frames": index})
+    ownership.write_json(*posixpath.split(f"{folder}.json"), {"reference_frames": index})
 
 
 def read_references(folder: str) -> dict[str, References]:

@@ -139,8 +139,8 @@ def failure_warning(summary: Summary) -> str:
     )
 
 
-def _picture_url(output: str, number: int, role: str) -> str:
-    return storage.join(output, "pictures", f"{number}-{role}.jpg")
+def _picture_path(number: int, role: str) -> str:
+    return f"pictures/{number}-{role}.jpg"
 
 
 def write_pictures(output: str, differences: Sequence[Difference]) -> None:
@@ -148,7 +148,7 @@ def write_pictures(output: str, differences: Sequence[Difference]) -> None:
     for number, difference in enumerate(differences):
         for role in ROLES:
             if picture := getattr(difference, role):
-                ownership.write_bytes(_picture_url(output, number, role), picture)
+                ownership.write_by_product(output, _picture_path(number, role), picture)
 
 
 def write_distillation_report(output: str, inputs: str, summary: Summary) -> None:
@@ -216,7 +216,8 @@ def _differences(output: str, summary: Summary) -> Block:
     samples = []
     for number, title in enumerate(summary["most_different"]):
         pictures = {
-            role: storage.read_if_present(_picture_url(output, number, role)) for role in roles_of(summary)
+            role: storage.read_if_present(storage.join(output, _picture_path(number, role)))
+            for role in roles_of(summary)
         }
         if all(pictures.values()):
             samples.append(Sample(name=title, pictures=pictures))

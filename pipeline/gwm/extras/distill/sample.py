@@ -245,7 +245,7 @@ class CopySample(Stage[Draw, Copied]):
         """Writes an image unless it is an example, and adds it to the titles of its input's copies."""
         if picture.title not in self._example_titles:
             name = copy_name(unit.name, len(titles))
-            ownership.write_bytes(storage.join(self._folder, name), encode_image(image))
+            ownership.write_bytes(storage.join(self._folder, name), encode_image(image), ownership.proven)
             titles[name] = printable(without_secrets(picture.title))
 
     def _still(self, source: Source) -> Image:
@@ -276,7 +276,9 @@ class CopySample(Stage[Draw, Copied]):
                     self._copy(unit, Picture(unit.source, number), image, titles)
                 if number in references:
                     name = copy_name(unit.name, references.index(number))
-                    ownership.write_bytes(storage.join(self._references_folder, name), encode_image(image))
+                    ownership.write_bytes(
+                        storage.join(self._references_folder, name), encode_image(image), ownership.proven
+                    )
         if not references:
             return None
         duration_s = float(np.ptp(index.at_rate(self._selection.frame_rate).times_s[selected]))

@@ -11,6 +11,7 @@ from gwm.engine.workload import Workload
 from gwm.extras.adapt.examples import SIDE_PX, BoxedExamples, fit_instance_head, without_examples
 from gwm.extras.adapt.plan import check_takes_boxes, inputs_of, open_job
 from gwm.extras.distill.corrections import CorrectedImage
+from gwm.extras.distill.layout import COPIES
 from gwm.extras.distill.plan import DistillPlan
 from gwm.extras.distill.references import References, input_of, read_references, write_references
 from gwm.extras.distill.sample import REFERENCES, SAMPLE, CopySample, choose_sample, with_references
@@ -126,6 +127,7 @@ def obtain_teacher(run: Run, plan: DistillPlan, examples: BoxedExamples | None) 
         raise ValueError("without examples, the teacher is given or trained first")
     job, _ = open_job(plan.fit_config(), plan.labels.digest, plan.first_inputs)
     check_takes_boxes(job)
+    ownership.mark_nested(job.output.url)
     inform("gwm: the teacher is fitted to the examples first.")
     start = without_examples(job.model) if job.model else builtin_segmenter()
     with run.start(
@@ -146,14 +148,16 @@ def copy_sample(
     }
     if not storage.exists(titles_url := plan.work_url("sample.json")):
         # A killed run may have listed other inputs.
-        ownership.delete_own_files(plan.work_url(), [f"{SAMPLE}/", f"{REFERENCES}/"])
+        ownership.delete_declared(plan.work_url(), COPIES)
         side_px = max(SIDE_PX, side_px, examples.longest_side_px() if examples else 0)
         for name, example in by_name.items():
-            ownership.write_bytes(storage.join(folder, name), encode_image(as_pixels(example.image)))
+            ownership.write_bytes(
+                storage.join(folder, name), encode_image(as_pixels(example.image)), ownership.proven
+            )
         titles, references = _copy_inputs(run, plan, plan.sample_size(tiles), side_px, examples)
         if plan.uses_motion:
             write_references(plan.work_url(REFERENCES), references)
-        ownership.write_json(titles_url, titles)
+        ownership.write_json(plan.work_url(), "sample.json", titles)
     titles = storage.read_json(titles_url)
     return LabelledSample(
         folder=folder,
@@ -173,7 +177,7 @@ def label_sample(
     sample = copy_sample(run, plan, examples, teacher.inputs.downscaled_side_px(tiles), tiles)
     config = SegmentConfig(
         images=sample.folder,
-        output=plan.work_url("labels"),
+        output=ownership.mark_nested(plan.work_url("labels")),
         model=teacher.url,
         # Crop refinement changes only the foreground mask.
         refine=RefineConfig(method="photo_decoder", crop_refinement=False),

@@ -25,6 +25,7 @@ from gwm.extras.distill.training_set import (
     WritePieces,
     store_training_set,
 )
+from gwm.formats import ownership
 from gwm.formats.checkpoints import TrainingState
 from gwm.formats.model import Model, write_segmenter
 from gwm.io import storage
@@ -171,7 +172,8 @@ class DetectorRank(StepLoop):
         """Saves the network as an uncalibrated detector in the work folder, on rank 0."""
         if self.share.rank == 0:
             write_segmenter(
-                replace(self._job.detector, network=self._network), storage.join(self.config.output, name)
+                replace(self._job.detector, network=self._network),
+                ownership.mark_nested(storage.join(self.config.output, name)),
             )
 
     def why_stopped(self, trained: Trained) -> str:
@@ -284,7 +286,7 @@ def train_co_teacher(
     run: Run, config: TrainConfig, detector: CompactDetector, sample: LabelledSample
 ) -> Model:
     """Trains the same network briefly on a part of the sample, unless an earlier run has. MLflow gets no curves."""
-    folder = storage.join(config.output, CO_TEACHER)
+    folder = ownership.mark_nested(storage.join(config.output, CO_TEACHER))
     if not storage.exists(storage.join(folder, TRAINED, CONFIG_FILE)):
         pieces = store_training_set(run, WritePieces(sample, detector, folder))
         config = replace(

@@ -1,5 +1,6 @@
 """Stores the labelled sample at the detector's resolution, as small files that each training worker reads itself."""
 
+import posixpath
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, replace
@@ -128,7 +129,7 @@ class WritePieces(Stage[str, EntriesByImage]):
             labelled = self._pseudo_labelled(self.sample.image(row.source), self.sample.objects_of(row))
         for number, piece in enumerate(pieces_of(labelled, self.target.pyramid)):
             name = f"{row.source}-{number}.safetensors"
-            ownership.write_bytes(storage.join(self.target.folder, name), _encode(piece))
+            ownership.write_bytes(storage.join(self.target.folder, name), _encode(piece), ownership.proven)
             yield PieceEntry.of(name, piece, self._weights.get(row.source, 1.0))
 
     def _with_masks(self, example: BoxExample) -> BoxExample:
@@ -203,7 +204,9 @@ def store_training_set(run: Run, stage: WritePieces) -> TrainingSet:
         for of_shard in running.executor.run([stage], shards):
             entries |= of_shard
             running.progress.advance()
-    ownership.write_json(target.index_url, {"entries": entries, "lacks_outlines": target.lacks_outlines})
+    ownership.write_json(
+        *posixpath.split(target.index_url), {"entries": entries, "lacks_outlines": target.lacks_outlines}
+    )
     return replace(target, entries=entries)
 
 

@@ -16,7 +16,14 @@ from gwm.engine.workload import Workload
 from gwm.extras.evaluate.layouts import MOT, has_tracks, missing_sentence, read_layout
 from gwm.extras.evaluate.objects.evaluate import evaluate_objects
 from gwm.extras.evaluate.objects.truth import find_object_truth
-from gwm.extras.evaluate.plan import ScoredFrames, check_inputs, evaluation_job, image_files, plan_scores
+from gwm.extras.evaluate.plan import (
+    LAYOUT,
+    ScoredFrames,
+    check_inputs,
+    evaluation_job,
+    image_files,
+    plan_scores,
+)
 from gwm.extras.evaluate.predictions import changes_of, find_predictions
 from gwm.extras.evaluate.report import write_evaluate_report
 from gwm.extras.evaluate.score_sequence import ScoreMasks, ScoreSequence
@@ -113,7 +120,7 @@ def evaluate_tracks(config: EvaluateConfig) -> dict[str, Any]:
         say(
             f"gwm: {len(missing):,} of {len(truth):,} sequences have no tracks to score, as {printable(missing[0])}."
         )
-    job = resolve("evaluate", config, None, has_network=False)
+    job = resolve("evaluate", config, None, layout=LAYOUT, has_network=False)
     workload, rows = Workload.of_images(0), list[dict[str, Any]]()
     with (
         open_run(job, SharedOptions.of(config), workload) as run,
@@ -125,7 +132,7 @@ def evaluate_tracks(config: EvaluateConfig) -> dict[str, Any]:
             found = read_mot(files[other]) if files else parse_mot(b"".join(lines[other]), other)
             rows.append({"sequence": name, **track_scores(*counted(true, found))})
             running.progress.advance()
-        ownership.delete(storage.join(job.output.url, NAME))  # of an earlier evaluation
+        ownership.delete_file(job.output.url, NAME)  # of an earlier evaluation
         means: dict[str, Any] = {name: fmean(row[name] for row in rows) for name in SCORES}
         write_scores(running, pa.Table.from_pylist(rows), means)
         sequences = {row["sequence"]: row["hota"] for row in rows}

@@ -15,6 +15,7 @@ from gwm.extras.evaluate.layouts import AnnotatedSequence, GroundTruth, official
 from gwm.extras.evaluate.metrics import Scores
 from gwm.extras.evaluate.predictions import Place, Predictions
 from gwm.extras.export.changes import find_changes, without_log_messages
+from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import unit_of
 from gwm.formats.model import Model, check_finder, refinement_for
@@ -35,6 +36,9 @@ IMAGES_AT_ONCE = 64
 PER_FRAME = ("frame_index", "names", "truth_urls", "in_official", "in_paper", "masks")
 
 FindFrames = Callable[[AnnotatedSequence], FrameList]
+
+LAYOUT = ownership.Layout(files=("scores.parquet",))
+"""The files in the output of `gwm evaluate`."""
 
 
 def check_inputs(config: EvaluateConfig) -> None:
@@ -93,6 +97,7 @@ def evaluation_job(
         replace(config, tiles=config.tiles or 1),
         None,
         contents,
+        layout=LAYOUT,
         model=model,
         has_network=model is not None,
         sources=images if model else (),

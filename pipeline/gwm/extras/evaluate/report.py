@@ -43,7 +43,7 @@ def write_evaluate_report(
     """Writes report.html beside the scores. If none is wanted, that of earlier scores is removed."""
     url = storage.join(config.output, NAME)
     if config.report.num_samples == 0:
-        ownership.delete(url)
+        ownership.delete_file(config.output, NAME)
         return
     flow = config.flow if config.refine.use_flow else None
     samples = extreme_samples(scored, table, config.report.num_samples)

@@ -16,7 +16,6 @@ from gwm.extras.evaluate.layouts import GroundTruth, dataset_mean
 from gwm.extras.evaluate.metrics import decay, recall
 from gwm.extras.evaluate.plan import MODEL_PROTOCOLS, ScoredFrames
 from gwm.formats import manifest, ownership
-from gwm.io import storage
 
 CURVE = "f_beta_curve"
 FIGURES = {
@@ -138,7 +137,7 @@ def _ranks(values: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
 
 def write_scores(running: JobRun, table: pa.Table, metrics: Mapping[str, float]) -> None:
     """Writes scores.parquet into the job's output, and logs the means in MLflow."""
-    ownership.write_bytes(storage.join(running.job.output.url, "scores.parquet"), parquet_bytes(table))
+    ownership.write_file(running.job.output.url, "scores.parquet", parquet_bytes(table))
     running.logger.log_metrics(metrics, are_scores=True)
 
 

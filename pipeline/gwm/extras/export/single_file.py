@@ -4,6 +4,7 @@ A hidden file beside the export has its MD5. Earlier versions left none, so thei
 begin. That cannot show whether the user has edited one, so a copy is set aside before it is replaced.
 """
 
+import hashlib
 import posixpath
 import re
 from collections.abc import Iterator
@@ -14,6 +15,8 @@ from gwm.extras.export.written import LIST, md5_of
 from gwm.formats import ownership
 from gwm.io import storage
 
+MAX_NAME_CHARACTERS = 50
+"""A longer name is hashed for its checksum file, whose own name might otherwise be too long."""
 HEAD_BYTES = 4096
 """How much of a file is compared with BEGINNINGS."""
 BEGINNINGS = re.compile(
@@ -35,7 +38,7 @@ BINARY_MARKS = {
 
 def check_single_file(url: str) -> None:
     """Raises InTheWayError if a file that is not an unedited export has this URL."""
-    ownership.check_replaceable(_checksum_url(url))
+    ownership.check_replaceable(_checksum_url(url), _lists_checksums)
     ownership.check_replaceable(url, _is_export)
 
 
@@ -51,19 +54,28 @@ def open_single_file(url: str) -> Iterator[BinaryIO]:
         # Until the new file has its name, the old one must remain recognisable.
         old = [md5_of(url)] if storage.exists(url) else []
         lines = "".join(f"{checksum}\n" for checksum in (*old, md5_of(file.name)))
-        ownership.write_bytes(_checksum_url(url), lines.encode())
+        ownership.write_bytes(_checksum_url(url), lines.encode(), _lists_checksums)
 
 
 def _checksum_url(url: str) -> str:
-    """Returns the URL of the hidden file with an export's checksums. A long name is cut, so that it stays valid."""
+    """Returns the URL of the hidden file with an export's checksums."""
     folder, name = posixpath.split(storage.absolute(url))
-    return storage.join(folder, f"{LIST}-{name[-50:]}.md5")
+    if len(name) > MAX_NAME_CHARACTERS:
+        name = hashlib.sha256(name.encode(errors="surrogateescape")).hexdigest()
+    return storage.join(folder, f"{LIST}-{name}.md5")
+
+
+def _lists_checksums(url: str) -> bool:
+    return re.fullmatch(rb"([0-9a-f]{32}\n)*", storage.read_bytes(url, 0, HEAD_BYTES)) is not None
 
 
 def _recorded_checksums(url: str) -> list[str]:
     """Returns the MD5s that gwm has recorded for an export; none if it has no checksum file."""
-    content = storage.read_if_present(_checksum_url(url)) or b""
-    return content.decode(errors="replace").split()
+    content = storage.read_if_present(_checksum_url(url))
+    if content is None:  # an earlier version cut a long name
+        folder, name = posixpath.split(storage.absolute(url))
+        content = storage.read_if_present(_checksum_url(storage.join(folder, name[-MAX_NAME_CHARACTERS:])))
+    return (content or b"").decode(errors="replace").split()
 
 
 def _is_export(url: str) -> bool:

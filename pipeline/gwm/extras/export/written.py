@@ -48,7 +48,7 @@ class ExportFolder:
     def __init__(self, url: str) -> None:
         self._url = storage.absolute(url)
         self._lock = threading.Lock()
-        ownership.check_replaceable(self._url_of(LIST))
+        ownership.check_replaceable(self._url_of(LIST), _begins_as_list)
         files = self._list_files()
         self._list_urls = [file.url for name, file in files.items() if _is_checksum_list(name)]
         self._existing = {name: file for name, file in files.items() if not _is_checksum_list(name)}
@@ -93,7 +93,7 @@ class ExportFolder:
                 {}
             )  # after a kill, it tells the next export to delete the half-written file
         # `_decide_on` checks the ownership of an existing file before the new one takes its name.
-        with suppress(_DiscardError), ownership.open_write(self._url_of(name), ownership.recorded) as file:
+        with suppress(_DiscardError), ownership.open_write(self._url_of(name), ownership.proven) as file:
             yield file
             file.flush()
             self._claim(name)
@@ -119,8 +119,8 @@ class ExportFolder:
         deleted = self._delete_earlier_files(unclaimed)
         others = sorted(name for name in unclaimed - deleted if not SIDE_FILES.search(name))
         list_url = self._url_of(LIST)
-        ownership.write_bytes(list_url, _encode_checksums(self._checksums))
-        ownership.delete_all(url for url in self._list_urls if url != list_url)
+        ownership.write_bytes(list_url, _encode_checksums(self._checksums), ownership.proven)
+        ownership.delete_all((url for url in self._list_urls if url != list_url), _begins_as_list)
         self._warn_of_kept_files(others)
         kept = Counter(unwritten_files=len(self._in_the_way), other_files=len(others) + len(self._edited))
         counts.update(+kept)  # without zeros
@@ -173,7 +173,7 @@ class ExportFolder:
         self._write_partial_list({name: checksums[name] for name in to_write})
 
         def write(name: str) -> None:
-            ownership.write_bytes(self._url_of(name), files[name], ownership.recorded)
+            ownership.write_bytes(self._url_of(name), files[name], ownership.proven)
 
         list(in_order(write, to_write))
 
@@ -215,7 +215,7 @@ class ExportFolder:
         """Records the checksums of files that are about to be written."""
         url = self._url_of(f"{LIST}.{uuid.uuid4().hex}")
         self._list_urls.append(url)
-        ownership.write_bytes(url, _encode_checksums(checksums))
+        ownership.write_bytes(url, _encode_checksums(checksums), ownership.proven)
 
     def _delete_earlier_files(self, names: Iterable[str]) -> set[str]:
         """Deletes those of these files that an earlier export wrote and nobody has edited; returns their names.
@@ -233,7 +233,7 @@ class ExportFolder:
 
         answers = in_order(is_unedited, unchanged)
         deleted = {name for name, is_deletable in zip(unchanged, answers, strict=True) if is_deletable}
-        ownership.delete_all((self._existing[name].url for name in deleted), ownership.recorded)
+        ownership.delete_all((self._existing[name].url for name in deleted), ownership.proven)
         if self._was_interrupted:
             self._delete_half_written_files()
         former_names = self._earlier_checksums.keys() - self._claimed
@@ -244,8 +244,9 @@ class ExportFolder:
         """Deletes the temporary files of a killed export, in the folders that exports have written to."""
         folders = {posixpath.dirname(name) for name in (*self._earlier_checksums, *self._claimed, LIST)}
         for url in [*storage.list_temporary_files(self._url, older_than_s=-1)]:
-            if posixpath.dirname(storage.relative(url, self._url)) in folders:
-                ownership.delete(url)
+            folder, name = posixpath.split(storage.relative(url, self._url))
+            if folder in folders and ownership.HALF_WRITTEN.fullmatch(name):
+                ownership.delete(url, ownership.proven)
 
     def _list_files(self) -> dict[str, File]:
         """Lists the files below the folder, by their names relative to it."""
@@ -265,6 +266,11 @@ def name_for(source: str, suffix: str, naming: Naming = "full", *, is_alone: boo
 def _is_checksum_list(name: str) -> bool:
     """Returns whether a file has the name of the checksum list, or of a partial one."""
     return re.fullmatch(rf"{re.escape(LIST)}(\.[0-9a-f]{{32}})?", name) is not None
+
+
+def _begins_as_list(url: str) -> bool:
+    """Returns whether a file may be a checksum list, even a damaged one."""
+    return storage.read_bytes(url, 0, 1) in (b"", b"{", b"[")
 
 
 def _encode_checksums(checksums: Mapping[str, str]) -> bytes:

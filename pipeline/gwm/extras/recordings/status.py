@@ -134,7 +134,7 @@ def _quarantine_reasons(output: Dataset) -> dict[ShardEntry, str]:
         except (ValueError, KeyError, TypeError, RecursionError):
             return None
 
-    return dict(filter(None, in_order(read, storage.list_files(storage.join(output.url, "quarantine")))))
+    return dict(filter(None, in_order(read, output.quarantine_urls())))
 
 
 def describe_untrusted_videos(statuses: Mapping[str, Status]) -> str:

@@ -7,7 +7,7 @@ from gwm.engine.job import Job
 from gwm.extras.render.cutouts import cutout_file, read_with_mask
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import MaskRow
-from gwm.formats.names import CUTOUTS, write_png
+from gwm.formats.names import CUTOUTS
 from gwm.io import storage
 from gwm.masks.image_files import FileWriter
 
@@ -19,14 +19,13 @@ class CutoutWriter(FileWriter):
         super().__init__(job)
         self.folder, self._limits = storage.join(job.output.url, CUTOUTS), job.config.decode
 
-    def write(self, row: MaskRow, url: str) -> None:
-        """Reads the image again, and writes its cut-out; warns if the image has gone or changed."""
+    def encode(self, row: MaskRow, url: str) -> bytes | None:
+        """Reads the image again, and returns its cut-out; warns if the image has gone or changed."""
         try:
-            png = cutout_file(*read_with_mask(row, url, self._limits))
+            return cutout_file(*read_with_mask(row, url, self._limits))
         except UnitError as error:
             say(f"gwm: no cut-out was written for {printable(row.source)}: {printable(str(error))}.")
-        else:
-            write_png(row.source, png, self.folder, self.naming)
+            return None
 
 
 def say_missing_cutouts(masks: Dataset) -> None:

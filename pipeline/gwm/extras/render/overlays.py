@@ -15,7 +15,7 @@ from gwm.extras.render.write_overlay import (
     small_mark,
 )
 from gwm.formats import ownership
-from gwm.formats.names import CUTOUTS, cutout_url, overlay_url
+from gwm.formats.names import CUTOUTS, cutout_url, delete_video, overlay_url
 from gwm.formats.side_files import SideFiles
 from gwm.inputs.kinds import Source
 from gwm.io import storage
@@ -54,8 +54,9 @@ def write_overlays(
             url: (small_mark(job.output, each), side_files.of(each.name)) for url, each in videos.items()
         }
         small = {url: mark for url, (mark, own) in marks.items() if mark in own}
-        ownership.delete_all(small.keys())
-        ownership.delete_all(small.values())
+        for url in small:
+            delete_video(job.output.url, url)
+        ownership.delete_all(small.values(), ownership.proven)
     there = storage.existing(videos)
     missing = [source for url, source in videos.items() if url not in there]
     outcomes["skipped"] = len(videos) - len(missing)

@@ -117,7 +117,7 @@ class Part:
         frames = self.frames.pick(places).stream(self.size_px, limits, at_once)
         encoded = encode_part(frames, rows, self.look, output.record.classes)
         if keeps:
-            ownership.write_bytes(url, encoded)
+            ownership.write_bytes(url, encoded, ownership.proven)
         return encoded
 
 
@@ -260,7 +260,7 @@ class WriteOverlay(_OverlayStage[Overlay]):
         """Writes the overlay in one piece; yields the number of frames of each run."""
         index, units = self._done_units(source)
         size_px, limits = self._size_px(index), self._config.decode
-        with ownership.open_write(url) as file:
+        with ownership.open_file(self._output.url, storage.relative(url, self._output.url)) as file:
             if self._cuts_out:
                 renderer = VideoRenderer(file.name, source, index, limits, TRANSPARENT[".mov"])
                 shards = map(self._output.read_shard, units)
@@ -271,7 +271,7 @@ class WriteOverlay(_OverlayStage[Overlay]):
                 parts = (Part(source.name, unit, frames, 0, size_px, index.look) for unit in units)
                 yield from renderer.join((part.drawn(self._output, limits) for part in parts), size_px)
                 if size_px != video_size(index.height_px, index.width_px):
-                    ownership.write_bytes(small_mark(self._output, source), b"\n")
+                    ownership.write_bytes(small_mark(self._output, source), b"\n", ownership.proven)
         losses += renderer.losses
 
 

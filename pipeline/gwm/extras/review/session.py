@@ -94,7 +94,7 @@ class ReviewSession:
         """Copies examples that lie elsewhere, as in a COCO file, into the folder."""
         for picture, mask in search.pictures(self._images).items():
             png = encode_mask_png(read_with_full_mask(picture, mask, self._limits)[1])
-            ownership.write_bytes(storage.join(self.folder, picture.mask_path), png)
+            ownership.write_bytes(storage.join(self.folder, picture.mask_path), png, ownership.never)
 
     def mask(self, name: str) -> Mask:
         """The example's mask, or else that of the latest model, at the size of the downscaled image."""

@@ -93,7 +93,7 @@ def evaluate_objects(config: EvaluateConfig, truth: ObjectTruth) -> dict[str, An
         if config.report.num_samples:
             _write_report(job, compared, rows, summary, classes.names, running.executor)
         else:
-            ownership.delete(storage.join(job.output.url, NAME))  # of earlier scores
+            ownership.delete_file(job.output.url, NAME)  # of earlier scores
     return summary
 
 

@@ -118,7 +118,7 @@ class SummariseVideo(Stage[VideoFiles, VideoSummary]):
         content = asdict(summary)
         for column in CLASS_COLUMNS:  # they are empty, and earlier versions cannot read a row with them
             del content["first_row"][column]
-        ownership.write_json(unit.summary_url, content)
+        ownership.write_bytes(unit.summary_url, storage.encode_json(content), ownership.proven)
         yield summary
 
 
@@ -150,7 +150,9 @@ class DrawEvents(Stage[DrawingTask, str]):
             video = VideoMasks(self._output, unit.files.entries, self._limits)
             if not unit.frames:
                 scene = self._draw_scene(video, frames)
-                ownership.write_bytes(unit.files.scene_url, encode_jpeg(scene, JPEG_QUALITY))
+                ownership.write_bytes(
+                    unit.files.scene_url, encode_jpeg(scene, JPEG_QUALITY), ownership.proven
+                )
                 yield unit.files.scene_url
             for frame, needs_clip in unit.frames:
                 if frame >= len(frames):  # the file was replaced meanwhile
@@ -170,7 +172,9 @@ class DrawEvents(Stage[DrawingTask, str]):
                 else:
                     decoded = self._decode_frame(video, frames, frame, EVENT_IMAGE_PX)
                     image = draw_mask(decoded, rows[position], self._output.record.classes)
-                ownership.write_bytes(unit.files.image_url(frame), encode_jpeg(image, JPEG_QUALITY))
+                ownership.write_bytes(
+                    unit.files.image_url(frame), encode_jpeg(image, JPEG_QUALITY), ownership.proven
+                )
                 yield unit.files.image_url(frame)
 
     def _rows_around(self, video: VideoMasks, frame: int) -> Iterator[MaskRow]:
@@ -193,7 +197,7 @@ class DrawEvents(Stage[DrawingTask, str]):
             drawn_by_frame[row.frame_index] = drawn
             return drawn
 
-        with ownership.open_write(unit.files.clip_url(frame)) as file:
+        with ownership.open_write(unit.files.clip_url(frame), ownership.proven) as file:
             for _ in VideoRenderer(file.name, unit.source, small_index, self._limits).write([rows], draw):
                 pass
         return drawn_by_frame[frame]

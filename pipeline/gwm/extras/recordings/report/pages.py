@@ -112,7 +112,9 @@ def _write_subpages(pages: Mapping[str, Report], output: str) -> None:
     """Writes the pages whose content has changed, and removes the pages of earlier runs that are not among them."""
     urls = {storage.join(output, path): page for path, page in pages.items()}
     for url, page in urls.items():
-        update_report(url, digest({"content": repr(page), "version": version()}), partial(replace, page))
+        update_report(
+            url, digest({"content": repr(page), "version": version()}), partial(replace, page), output=output
+        )
     remove_pages(output, but=urls)
 
 

@@ -233,7 +233,9 @@ class TimelineBuilder:
         unused = {
             url: HASHED.fullmatch(posixpath.basename(url)) for url in self._existing_urls - self._needed_urls
         }
-        ownership.delete_all(url for url, match in unused.items() if match and f"{match[1]}-" in prefixes)
+        ownership.delete_all(
+            (url for url, match in unused.items() if match and f"{match[1]}-" in prefixes), ownership.proven
+        )
 
     def _with_relative_paths(self, timeline: Timeline) -> Timeline:
         """Replaces a timeline's URLs by paths from the output, and by "" where a file could not be drawn."""

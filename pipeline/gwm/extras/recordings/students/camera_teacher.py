@@ -242,9 +242,9 @@ class PseudoLabelTeacher:
             return ""
         encoded = serialise_student(result.student)
         name = hashlib.sha256(encoded).hexdigest()[:32]
-        ownership.write_bytes(f"{self._student_url(name)}.safetensors", encoded)
+        ownership.write_bytes(f"{self._student_url(name)}.safetensors", encoded, ownership.proven)
         if group.examples_url:
-            ownership.write_bytes(group.examples_url, save(stack_examples(result.examples)))
+            ownership.write_bytes(group.examples_url, save(stack_examples(result.examples)), ownership.proven)
         return name
 
     def _student_url(self, name: str) -> str:

@@ -30,7 +30,5 @@ def train_fallback_model(
     cameras = [load(storage.read_bytes(url)) for url in example_files]
     with Progress("fallback model", unit="steps", total=num_steps(len(cameras))) as progress:
         fit_head(cast("ResidualHead", segmenter.head), cameras, progress.advance)
-    ownership.write_bytes(
-        storage.join(plan.job.output.url, FALLBACK_MARK), b"gwm adapt learns a better model.\n"
-    )
+    ownership.write_file(plan.job.output.url, FALLBACK_MARK, b"gwm adapt learns a better model.\n")
     return Learned(model=Model.of(segmenter, "", ""))

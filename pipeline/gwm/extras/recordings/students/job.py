@@ -115,7 +115,9 @@ class StudentTraining:
         has_other_inputs = next(islice(self._inputs, len(videos), None), None) is not None
         may_use_fallback = not has_other_inputs and not job.config.tracking.registered_model
         builtin = Model.of(
-            fresh_segmenter(plan.job.config.segmenter).eval(), storage.join(work, "general"), ""
+            fresh_segmenter(plan.job.config.segmenter).eval(),
+            ownership.mark_nested(storage.join(work, "general")),
+            "",
         )
         examples_folder = storage.join(work, "cameras") if may_use_fallback else ""
         teacher = PseudoLabelTeacher(job, builtin, examples_folder)
@@ -189,7 +191,7 @@ class StudentTraining:
         untried = [segment for segment in segments if segment.url not in self._out_of_memory]
         for segment, record in zip(untried, in_order(Segment.record, untried), strict=True):
             if record and record.reason == OUT_OF_MEMORY:  # of an earlier command; no mask depends on it yet
-                ownership.delete(f"{segment.url}.json")
+                ownership.delete(f"{segment.url}.json", ownership.proven)
         groups = teacher.groups_to_train(segments)
         if groups:
             self._train_groups(teacher, groups, running)

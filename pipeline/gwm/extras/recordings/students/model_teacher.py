@@ -141,5 +141,7 @@ class ModelTeacher:
         result = distil(frame_at, thumbnails, sections, label, finder.device, show_progress)
         if result.student is None:
             return {}
-        ownership.write_bytes(f"{segment.url}.safetensors", serialise_student(result.student))
+        ownership.write_bytes(
+            f"{segment.url}.safetensors", serialise_student(result.student), ownership.proven
+        )
         return segment.validation_fields(result.agreements, result.num_training_frames)

@@ -76,7 +76,7 @@ class Segment:
             is_last=self.is_last,
             **fields,
         )
-        ownership.write_json(f"{self.url}.json", asdict(record))
+        ownership.write_bytes(f"{self.url}.json", storage.encode_json(asdict(record)), ownership.proven)
 
 
 @dataclass(slots=True, kw_only=True)

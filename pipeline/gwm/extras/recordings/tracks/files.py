@@ -30,7 +30,7 @@ from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import ShardEntry, content_digest, parquet_bytes
 from gwm.formats.objects import ID_COLUMN, has_all_ids
-from gwm.formats.side_files import TRACKS, side_url
+from gwm.formats.side_files import TRACKS, list_side_files, side_url
 from gwm.inputs.kinds import Source
 from gwm.io import storage
 from gwm_model.extras.tracks.detection import DETECTION
@@ -112,7 +112,7 @@ def videos_with_masks(output: Dataset, sources: Iterable[Source]) -> Iterator[Vi
     shards = shards_by_video(output.entries())
     prefix_length = len(side_url(output, TRACKS, "", ""))  # a name's hash has a fixed length
     files_by_prefix = defaultdict[str, set[str]](set)
-    for url in storage.list_folder(storage.join(output.url, TRACKS)):
+    for url in list_side_files(output, TRACKS):
         files_by_prefix[url[:prefix_length]].add(url)
     for source in sources:
         if source.name in shards:
@@ -134,7 +134,7 @@ class DetectionParameters:
     def write(self, url: str) -> None:
         """Writes the parameters atomically, as safetensors."""
         ownership.write_bytes(
-            url, save({**self.weights, "sizes": np.array([self.object_px, self.max_scale])})
+            url, save({**self.weights, "sizes": np.array([self.object_px, self.max_scale])}), ownership.proven
         )
 
     @staticmethod
@@ -163,7 +163,9 @@ def write_detections(url: str, frames: Mapping[int, FrameDetections]) -> None:
         [frame.rles for frame in frames.values()],
     ]
     table = pa.table(columns, schema=DETECTIONS_SCHEMA)
-    ownership.write_bytes(url, parquet_bytes(table, compression="zstd", write_page_checksum=True))
+    ownership.write_bytes(
+        url, parquet_bytes(table, compression="zstd", write_page_checksum=True), ownership.proven
+    )
 
 
 def read_detections(url: str) -> dict[int, FrameDetections]:
@@ -185,7 +187,7 @@ def _deleting_if_damaged(url: str) -> Iterator[bytes]:
     except MemoryError:  # Arrow's is also an ArrowException, but says nothing about the file
         raise
     except (pa.ArrowException, SafetensorError, OSError, KeyError, ValueError) as error:
-        ownership.delete(url)
+        ownership.delete(url, ownership.proven)
         raise UnitError(f"{url} was damaged; rerun the command to write it again") from error
 
 

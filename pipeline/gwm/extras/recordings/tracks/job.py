@@ -109,7 +109,7 @@ def _untracked_videos(job: Job[SegmentConfig], sources: Iterable[Source]) -> lis
         if not video.is_done(job.config.tracks):
             return video
         if not video.files:
-            ownership.write_bytes(video.done_url(job.config.tracks), b"\n")
+            ownership.write_bytes(video.done_url(job.config.tracks), b"\n", ownership.proven)
         return None
 
     return [video for video in in_order(if_untracked, videos_with_masks(job.output, sources)) if video]

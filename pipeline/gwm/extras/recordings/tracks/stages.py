@@ -311,7 +311,9 @@ class TrackObjects(_TrackingStage[VideoToTrack]):
                 table = classes.with_track_classes(table, self._output)
             written.append(self._rewrite_shard(entry, table))
             yield TrackingUpdate(entry=written[-1], count=entry.num_rows)
-        ownership.write_bytes(replace(unit, entries=written).done_url(self._config.tracks), b"\n")
+        ownership.write_bytes(
+            replace(unit, entries=written).done_url(self._config.tracks), b"\n", ownership.proven
+        )
 
     def _link(self, video: VideoToTrack, masks: VideoMasks, settings: LinkSettings) -> Iterator[list[int]]:
         """Returns a lazy iterator over the track IDs of each frame's detections."""
@@ -332,7 +334,7 @@ class TrackObjects(_TrackingStage[VideoToTrack]):
         """
         for url in video.files:
             if not url.startswith(video.masks_prefix):
-                ownership.delete(url)
+                ownership.delete(url, ownership.proven)
         # After a kill, shards that the manifest knows in another form would look damaged.
         write_part(self._output.url, [ShardEntry(unit=entry.unit, source="") for entry in entries])
         with_masks = [entry for entry in entries if entry.num_rows > entry.num_errors]

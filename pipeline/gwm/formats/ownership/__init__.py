@@ -1,0 +1,80 @@
+"""Writes and deletes the files of outputs. No other module may, so that gwm never loses a file of its user.
+
+An output owns a file in one of three ways:
+
+- It has a receipt of the file's path and content (`receipts.py`). That is the usual way: use `write_file`.
+- gwm computed the file's name, as of a shard. Such files are many, and cost no further request: use `write_bytes`.
+- The file is a PNG that carries a checksum of its own path and content (`seals.py`).
+
+Each command declares its files as a `Layout`. Outputs from before the receipts are judged by `legacy.py`.
+"""
+
+from gwm.formats.ownership.files import (
+    HALF_WRITTEN,
+    SET_ASIDE,
+    InTheWayError,
+    check_replaceable,
+    delete,
+    delete_all,
+    delete_empty_folders,
+    never,
+    open_write,
+    proven,
+    set_aside,
+    write_bytes,
+)
+from gwm.formats.ownership.layout import (
+    HASH,
+    UUID,
+    Layout,
+    check_nested_outputs,
+    check_output,
+    create_record,
+    delete_declared,
+    delete_temporary_files,
+    mark_nested,
+)
+from gwm.formats.ownership.receipts import (
+    RECORD,
+    create_file,
+    delete_file,
+    is_older_output,
+    open_file,
+    owns,
+    write_by_product,
+    write_file,
+    write_json,
+)
+
+__all__ = [
+    "HALF_WRITTEN",
+    "HASH",
+    "RECORD",
+    "SET_ASIDE",
+    "UUID",
+    "InTheWayError",
+    "Layout",
+    "check_nested_outputs",
+    "check_output",
+    "check_replaceable",
+    "create_file",
+    "create_record",
+    "delete",
+    "delete_all",
+    "delete_declared",
+    "delete_empty_folders",
+    "delete_file",
+    "delete_temporary_files",
+    "is_older_output",
+    "mark_nested",
+    "never",
+    "open_file",
+    "open_write",
+    "owns",
+    "proven",
+    "set_aside",
+    "write_by_product",
+    "write_bytes",
+    "write_file",
+    "write_json",
+]
