@@ -118,8 +118,17 @@ class SegmenterConfig:
     """Layers of the query decoder (paper: 6); with 0 the K queries are the same for every image."""
     image_skip: bool = True
     """The image is an extra input of the pixel decoder, at mask resolution (paper: no)."""
+    reduced_channels: int | None = None
+    """MaskFormer reads only so many principal components of its frozen features, with a small pixel decoder that
+    ignores `image_skip`. Its regions are merged by the affinities of single patches (paper: none)."""
 
     def __post_init__(self) -> None:
+        at_least(1, reduced_channels=self.reduced_channels)
+        require(
+            self.reduced_channels is None
+            or (self.architecture in ("auto", "maskformer") and self.backbone.frozen),
+            "reduced_channels needs architecture=maskformer and a frozen backbone",
+        )
         at_least(2, num_masks=self.num_masks)
         at_least(1, height_px=self.height_px, width_px=self.width_px)
         at_least(1, hidden_channels=self.hidden_channels)
@@ -144,7 +153,7 @@ class SegmenterConfig:
     def suits_residual_head(self) -> bool:
         """Whether the options allow the residual head: a frozen backbone, and no MaskFormer option changed."""
         usual = SegmenterConfig()
-        names = ("num_masks", "decoder_layers", "image_skip")
+        names = ("num_masks", "decoder_layers", "image_skip", "reduced_channels")
         return self.backbone.frozen and all(getattr(self, name) == getattr(usual, name) for name in names)
 
 
@@ -183,22 +192,27 @@ class ObjectiveConfig:
     None is the masks' own grid, with flow in pixels of the stored size.
     """
     width_px: int | None = None
-    flow_resize: Literal["smooth", "nearest"] = "smooth"
-    """How flow is resized for the loss: antialiased, or one pixel of each cell (paper's code: OpenCV's nearest)."""
+    flow_resize: Literal["smooth", "nearest", "centre"] = "smooth"
+    """How flow is resized for the loss: antialiased, each cell's first pixel (paper's code), or its central one."""
     max_frame_loss: float | None = None
     """The value at which a frame's motion loss levels off (paper: none).
 
     Frames whose flow no regions explain, as on water or with much parallax, then hardly train the network. A low limit
-    needs a large `motion_weight`, as in conf/paper/train_cpu.yaml.
+    needs a `motion_weight` such as 1e9, so prefer `frame_loss_scale`.
+    """
+    frame_loss_scale: float | None = None
+    """With this scale s, a frame's motion loss L counts as L / (L + s), which lies between 0 and 1 (paper: none).
+
+    Frames whose flow no regions explain then weigh less, but their gradient never vanishes.
     """
 
     def __post_init__(self) -> None:
         require(self.residual != "log" or self.kind == "expected", "residual=log needs kind=expected")
         require(self.flow_clip_px > 0, f"flow_clip_px must be positive, not {self.flow_clip_px}")
-        require(
-            self.max_frame_loss is None or 0 < self.max_frame_loss < math.inf,
-            f"max_frame_loss must be positive and finite, not {self.max_frame_loss}",
-        )
+        limits = {"max_frame_loss": self.max_frame_loss, "frame_loss_scale": self.frame_loss_scale}
+        for name, limit in limits.items():
+            require(limit is None or 0 < limit < math.inf, f"{name} must be positive and finite, not {limit}")
+        require(None in limits.values(), "give either max_frame_loss or frame_loss_scale, not both")
         at_least(0, motion_weight=self.motion_weight)
         at_least(0, appearance_weight=self.appearance_weight, self_training_weight=self.self_training_weight)
         at_least(1, height_px=self.height_px, width_px=self.width_px)
@@ -263,6 +277,11 @@ class MergeConfig:
         at_least(1, height_px=self.height_px)
         installed = self.method != "scikit_learn" or find_spec("sklearn") is not None
         require(installed, "merge.method=scikit_learn needs scikit-learn: pip install scikit-learn")
+
+    @property
+    def allows_patches(self) -> bool:
+        """Whether a segmenter with `reduced_channels` may cut by single patches, instead of the regions' means."""
+        return self.method == "exact" and self.features == "segmenter"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

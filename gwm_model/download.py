@@ -1,6 +1,9 @@
-"""`python -m gwm_model.download` fills the caches with the default pretrained weights, for use without a network."""
+"""`python -m gwm_model.download` fills the caches with pretrained weights, for use without a network."""
 
+import argparse
 import sys
+from collections.abc import Callable, Sequence
+from functools import partial
 
 from gwm_model.config import BackboneConfig
 from gwm_model.detector.compact.mobilenet import published_mobilenet
@@ -10,19 +13,34 @@ from gwm_model.flow.raft_weights import downloaded_checkpoint
 from gwm_model.networks.hub import HUB_FILE, hub_file, published_dinov2
 from gwm_model.postprocessing.sam import published_sam
 
+PAPER_BACKBONES = ("vit_base_patch8_224.dino", "vit_small_patch8_224.dino")
+"""The networks of the published configs in conf/paper. Those for CPUs need only DINOv2."""
 
-def main() -> None:
-    """Downloads DINOv2, SAM 2, ResNet-18, MobileNetV3 and both sizes of RAFT unless they are cached."""
-    try:
-        published_dinov2(BackboneConfig().name)
-        published_sam()
-        hub_file(f"timm/{RESNET.backbone}", HUB_FILE, "main")
-        published_mobilenet()
-        downloaded_checkpoint("raft_large", "DEFAULT")
-        downloaded_checkpoint("raft_small", "DEFAULT")
-    except OSError as error:
-        sys.exit(f"gwm: the weights cannot be downloaded: {first_line(error)}.")
+
+def main(arguments: Sequence[str] = ()) -> None:
+    """Downloads the weights that are not cached. One that fails does not keep the others from being fetched."""
+    parser = argparse.ArgumentParser(prog="python -m gwm_model.download", description=__doc__)
+    parser.add_argument(
+        "--paper", action="store_true", help="also the DINO networks of the published configs"
+    )
+    of_timm = (RESNET.backbone, *(PAPER_BACKBONES if parser.parse_args(arguments).paper else ()))
+    downloads: dict[str, Callable[[], object]] = {
+        "DINOv2": partial(published_dinov2, BackboneConfig().name),
+        "SAM 2": published_sam,
+        "MobileNetV3": published_mobilenet,
+        **{name: partial(hub_file, f"timm/{name}", HUB_FILE, "main") for name in of_timm},
+        "raft_large": partial(downloaded_checkpoint, "raft_large", "DEFAULT"),
+        "raft_small": partial(downloaded_checkpoint, "raft_small", "DEFAULT"),
+    }
+    failures = []
+    for name, download in downloads.items():
+        try:
+            download()
+        except OSError as error:
+            failures.append(f"gwm: the weights of {name} cannot be downloaded: {first_line(error)}.")
+    if failures:
+        sys.exit("\n".join(failures))
 
 
 if __name__ == "__main__":
-    main()
+    main(sys.argv[1:])

@@ -1,8 +1,9 @@
 """A GPU that torch only believes in: so what runs on GPUs can be checked on any machine.
 
 Tensors stay in this machine's memory, and each storage knows on which device it would lie. Operations on tensors of two
-devices fail as they would on a GPU, and whatever makes the program wait for the GPU is counted with its line. What
-cannot be seen here is a kernel that lacks a type, or too little memory.
+devices fail as they would on a GPU, and whatever makes the program wait for the GPU is counted with its line. CUDA's
+autocast becomes the CPU's, which lowers the same products but keeps other operations in float32. What cannot be seen
+here is a kernel that lacks a type, too little memory, a recorded CUDA graph, and NCCL.
 """
 
 import sys
@@ -111,6 +112,9 @@ class Calls(TorchFunctionMode):
             if name in ("to", "cpu", "cuda"):
                 return self.moved(first, name, func, args, kwargs)
         asked = named_device((args, kwargs))
+        reads_values = name == "tolist" and device_of(first) == GPU
+        if reads_values or (func is torch.tensor and asked == GPU):
+            self.operations.waits[line_of_ours()] += 1
         among = [device_of(tensor) for tensor in tensors_in((args, kwargs))]
         before = self.operations.new_on
         self.operations.new_on = asked or (GPU if GPU in among and name != "backward" else before)
@@ -170,7 +174,13 @@ def pretended_gpu() -> Iterator[Counter[str]]:
     ) -> Future[Any]:
         return submit(pool, _in_this_thread(waits)(task), *args, **kwargs)
 
+    autocast = torch.autocast.__init__
+
+    def autocast_on_cpu(context: torch.autocast, device_type: str, *args: Any, **kwargs: Any) -> None:
+        autocast(context, on_cpu(device_type), *args, **kwargs)
+
     with ExitStack() as stack:
+        stack.enter_context(mock.patch.object(torch.autocast, "__init__", autocast_on_cpu))
         answers = {"is_available": True, "device_count": 1, "is_bf16_supported": True}
         answers |= {"synchronize": None, "empty_cache": None, "is_current_stream_capturing": False}
         for name, answer in answers.items():

@@ -1,6 +1,4 @@
-# The paper's method on a CPU, third command: J under the paper's protocol, without any postprocessing.
-#   gwm evaluate model DAVIS2016 --config conf/paper/evaluate_cpu.yaml
-# Each frame's regions are merged by a normalised cut of their DINOv2 features.
+# This config only resumes the outputs that were begun with it. For a new output, use cpu/evaluate.yaml.
 dataset: davis2016
 protocol: paper
 precision: float32

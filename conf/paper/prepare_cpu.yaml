@@ -1,5 +1,4 @@
-# The paper's method on a CPU, first command: RAFT's flow of a few frames of each video, in both directions.
-#   gwm prepare DAVIS2016/JPEGImages/480p flow --config conf/paper/prepare_cpu.yaml
+# This config only resumes the outputs that were begun with it. For a new output, use cpu/prepare.yaml.
 max_frames: 160
 skip_motionless: false
 decode:

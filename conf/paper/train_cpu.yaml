@@ -1,6 +1,4 @@
-# The paper's method on a CPU, second command: MaskFormer on frozen DINOv2-S, with four regions and the motion loss alone.
-#   gwm train flow model --config conf/paper/train_cpu.yaml
-# gwm_model/paper.md has the scores, and the reason for each difference from train.yaml.
+# This config only resumes the outputs that were begun with it. For a new output, use cpu/train.yaml.
 segmenter:
   architecture: maskformer
   num_masks: 4

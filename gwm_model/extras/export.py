@@ -46,7 +46,7 @@ class ObjectNetwork(nn.Module):
             coarse = masks[:, 1]
         else:
             coarse = foreground_probability(
-                masks, *self.finder.sides(masks, maps[self.segmenter.compared_map])
+                masks, *self.finder.sides(masks, self.segmenter.compared_features(maps))
             )
         cells = [self.segmenter.instance_cells(maps)] if self.segmenter.finds_instances else []
         return masks, self.decoder(images, drop_full_masks(coarse), self.finder.refine), *cells

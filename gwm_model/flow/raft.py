@@ -4,7 +4,9 @@ Images enter in [-1, 1]. raft_large upsamples by convex combination, raft_small 
 the last update; until then everything stays at 1/8 of the size.
 """
 
+import math
 from collections.abc import Callable, Iterator, Sequence
+from copy import deepcopy
 from functools import partial
 from typing import Any, TypeVar
 
@@ -12,6 +14,7 @@ import torch
 from jaxtyping import Float, UInt8
 from torch import Tensor, nn
 from torch.nn import functional as F
+from torch.nn.utils import fuse_conv_bn_eval
 
 from gwm_model.config import Precision
 from gwm_model.flow.raft_weights import weights_sha256
@@ -49,10 +52,15 @@ class Raft:
             )
         # Any: torchvision's submodules are not typed.
         self.network: Any = network.eval().requires_grad_(False).to(device)
-        # Channels last is faster for everything but the feature encoder, whose instance norm is slow in it.
+        # The feature encoder's instance norm is slow with channels last.
         for part in (self.network.context_encoder, self.network.update_block, self.network.mask_predictor):
             if part is not None:
                 part.to(memory_format=torch.channels_last)
+        self.feature_encoder = self.network.feature_encoder
+        self.context_encoder = self.network.context_encoder
+        if torch.device(device).type == "cpu":
+            self.feature_encoder = CpuEncoder(self.feature_encoder)
+            self.context_encoder = CpuEncoder(self.context_encoder)
         self.recurrent_units = _recurrent_units(self.network)
         self.iterations = iterations
         self.device = torch.device(device)
@@ -65,9 +73,9 @@ class Raft:
     ) -> Iterator[Float[Tensor, "2 H W"]]:
         """Yields the optical flow [2, H, W], in pixels and on `device`, of each pair of frame indices, in order."""
         features = self._encode(
-            self.network.feature_encoder, frames, sorted({frame for pair in pairs for frame in pair})
+            self.feature_encoder, frames, sorted({frame for pair in pairs for frame in pair})
         )
-        context = self._encode(self.network.context_encoder, frames, sorted({first for first, _ in pairs}))
+        context = self._encode(self.context_encoder, frames, sorted({first for first, _ in pairs}))
         height, width = frames.shape[-2:]
 
         def refined(batch: list[tuple[int, int]]) -> Float[Tensor, "P 2 H W"]:
@@ -134,22 +142,48 @@ class Raft:
         hidden = _channels_last(torch.tanh(context[:, :num_hidden]))
         with autocast(self.device, self.precision):
             shares = [unit.context_shares(F.relu(context[:, num_hidden:])) for unit in self.recurrent_units]
-        network.corr_block.build_pyramid(first.float(), second.float())
+        pyramid = _correlation_pyramid(first.float(), second.float(), network.corr_block.num_levels)
         rows, columns = torch.meshgrid(*(torch.arange(side) for side in first.shape[2:]), indexing="ij")
         coordinates = torch.stack([columns, rows]).float().to(self.device).expand(len(first), -1, -1, -1)
         flow = torch.zeros_like(coordinates)
-        windows = _windows(network.corr_block, self.device)
+        windows = _windows(pyramid, network.corr_block.radius)
         for _ in range(self.iterations):
-            correlation = _looked_up(network.corr_block.corr_pyramid, windows, coordinates + flow)
+            correlation = _looked_up(pyramid, windows, coordinates + flow)
             with autocast(self.device, self.precision):
                 motion = network.update_block.motion_encoder(_channels_last(flow), correlation)
                 for unit, share in zip(self.recurrent_units, shares, strict=True):
                     hidden = unit(hidden, motion, share)
                 flow = flow + network.update_block.flow_head(hidden).float()
-        network.corr_block.corr_pyramid = []
+        del pyramid
         with autocast(self.device, self.precision):
             mask = None if network.mask_predictor is None else network.mask_predictor(hidden)
         return _upsampled(flow, None if mask is None else mask.float().contiguous())
+
+
+class CpuEncoder:
+    """One of RAFT's encoders as a CPU runs it fastest: with channels last, and one frame at a time.
+
+    Batch normalisation is folded into the convolutions. Instance normalisation becomes the normalisation of a batch
+    of one frame, which is the same, but has a kernel for channels last. That of group normalisation loses its
+    precision on dark frames.
+    """
+
+    def __init__(self, encoder: nn.Module):
+        self._encoder: Any = deepcopy(encoder)
+        for block in [*self._encoder.modules()]:
+            match [*block.children()]:
+                case [nn.Conv2d() as convolution, nn.BatchNorm2d() as norm, *_]:
+                    block[0] = fuse_conv_bn_eval(convolution, norm)
+                    block[1] = nn.Identity()
+                case [nn.Conv2d(), nn.InstanceNorm2d() as norm, *_]:
+                    block[1] = nn.BatchNorm2d(
+                        norm.num_features, norm.eps, affine=False, track_running_stats=False
+                    )
+        self._encoder.to(memory_format=torch.channels_last)
+
+    def __call__(self, images: Float[Tensor, "B 3 H W"]) -> Float[Tensor, "B C h w"]:
+        """Returns the images' feature maps at 1/8 of their size."""
+        return torch.cat([self._encoder(_channels_last(image[None])) for image in images])
 
 
 class RecurrentUnit:
@@ -175,10 +209,12 @@ class RecurrentUnit:
         shares: tuple[Tensor, Tensor],
     ) -> Float[Tensor, "P C h w"]:
         """Runs one GRU update, and returns the next hidden state."""
-        gates = torch.sigmoid(self._gates(torch.cat([hidden, motion], dim=1)) + shares[0])
+        inputs = torch.cat([hidden, motion], dim=1)
+        gates = self._gates(inputs).add_(shares[0]).sigmoid_()
         update, reset = gates.chunk(2, dim=1)
-        candidate = torch.tanh(self._candidate(torch.cat([reset * hidden, motion], dim=1)) + shares[1])
-        return (1 - update) * hidden + update * candidate
+        inputs[:, : hidden.shape[1]].mul_(reset)
+        candidate = self._candidate(inputs).add_(shares[1]).tanh_()
+        return torch.lerp(hidden, candidate, update)
 
 
 def _split(
@@ -202,17 +238,33 @@ def _recurrent_units(network: Any) -> list[RecurrentUnit]:
     return [RecurrentUnit(unit, num_hidden, num_context) for unit in units]
 
 
-def _windows(block: Any, device: torch.device) -> list[tuple[Tensor, Tensor]]:
+def _correlation_pyramid(
+    first: Float[Tensor, "P C h w"], second: Float[Tensor, "P C h w"], num_levels: int
+) -> list[Tensor]:
+    """Returns each cell's correlation with the second frame, as [P * h * w, 1, i, j] at ever half the size.
+
+    Correlation is linear, so the features are scaled and pooled instead of the far larger volume.
+    """
+    cells = first.flatten(2).mT / math.sqrt(first.shape[1])
+    pyramid = []
+    for level in range(num_levels):
+        if level:
+            second = F.avg_pool2d(second, 2)
+        pyramid.append((cells @ second.flatten(2)).view(-1, 1, *second.shape[2:]))
+    return pyramid
+
+
+def _windows(pyramid: Sequence[Tensor], radius: int) -> list[tuple[Tensor, Tensor]]:
     """Returns each correlation level's scale to `grid_sample` coordinates, and the offsets of its lookup window.
 
     torchvision's `index_pyramid` scales every cell of every window anew, which takes up to half of its time.
     """
-    near = torch.arange(-block.radius, block.radius + 1.0)
-    around = torch.stack(torch.meshgrid(near, near, indexing="ij"), -1)
+    near = torch.arange(-radius, radius + 1.0)
+    around = torch.stack(torch.meshgrid(near, near, indexing="ij"))
     windows = []
-    for level, volume in enumerate(block.corr_pyramid):
-        scale = 2 / (torch.tensor(volume.shape[:1:-1]) - 1)
-        windows.append(((scale / 2**level).to(device), (around * scale - 1).to(device)))
+    for level, volume in enumerate(pyramid):
+        scale = 2 / (torch.tensor(volume.shape[:1:-1]).view(2, 1, 1) - 1)
+        windows.append(((scale / 2**level).to(volume.device), (around * scale - 1).to(volume.device)))
     return windows
 
 
@@ -221,11 +273,11 @@ def _looked_up(
 ) -> Float[Tensor, "P M h w"]:
     """Looks up each pixel's correlation with the window around its current match, at all levels; channels last."""
     num_pairs, _, height, width = indices.shape
-    centres = indices.permute(0, 2, 3, 1).reshape(-1, 1, 1, 2)
-    found = [
-        F.grid_sample(volume, centres * scale + around, align_corners=True).view(num_pairs, height, width, -1)
-        for volume, (scale, around) in zip(pyramid, windows, strict=True)
-    ]
+    centres = indices.permute(0, 2, 3, 1).reshape(-1, 2, 1, 1)
+    found = []
+    for volume, (scale, around) in zip(pyramid, windows, strict=True):
+        grid = (centres * scale + around).permute(0, 2, 3, 1)  # with x and y last, the sum is not vectorised
+        found.append(F.grid_sample(volume, grid, align_corners=True).view(num_pairs, height, width, -1))
     return torch.cat(found, -1).permute(0, 3, 1, 2)
 
 

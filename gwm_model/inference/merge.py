@@ -27,6 +27,10 @@ BORDER_PX = 2
 """Width of the strips along the image's four edges in which regions are compared."""
 BORDER_SHARE = 0.3
 """An edge counts as fully covered if the mean probability in its strip is above this."""
+BORDER_WEIGHT = 2.0
+"""What the border adds to a cut of patches. Values from 1 to 4 score alike on DAVIS's training videos."""
+NO_OBJECT_COST = 10.0
+"""The cost of a side that is too small for an object. It exceeds any other, so such a side is the last choice."""
 TIE = 1e-9
 CUT_TIE = 1e-6
 """Tolerance within which two cut costs count as equal; float32 sums have rounding errors of this size."""
@@ -76,6 +80,41 @@ def merge_regions(
     moves_empty = (splits[None].bool() & ~present[:, None, :]).any(-1)
     costs = costs.masked_fill(moves_empty, torch.inf)
     return _spread(splits[_first_minimum(costs)], group)
+
+
+def merge_by_patches(
+    masks: Float[Tensor, "B K H W"],
+    features: Float[Tensor, "B C h w"],
+    video_ids: Int64[Tensor, " B"] | None = None,
+) -> Int64[Tensor, "B K"]:
+    """Assigns each region to side 0 or 1 as `merge_regions` does, but by the affinities of single patches.
+
+    A thin or mixed region then weighs no more than its patches. A bipartition also costs the smaller side's share of
+    the image border, because two parts of a background, such as sky and ground, may differ more than the object does.
+    """
+    splits = bipartitions(masks.shape[1], masks.device)
+    shares = _on_patches(masks, features)
+    group = _groups(video_ids)
+    affinity = _pool((shares @ _patch_affinity(features) @ shares.mT).double(), group)
+    border = _pool(_border_share(masks), group)
+    area = _pool(shares.double().mean(2), group)
+
+    costs = normalized_cut(affinity, splits) + BORDER_WEIGHT * _of_smaller_side(border, splits)
+    costs = costs.clamp_max(NO_OBJECT_COST) + NO_OBJECT_COST * (_of_smaller_side(area, splits) < OBJECT_AREA)
+    return _spread(splits[_first_minimum(costs)], group)
+
+
+def _patch_affinity(features: Float[Tensor, "B C h w"]) -> Float[Tensor, "B P P"]:
+    """Returns the squared positive cosine of any two patches, after removing what all of an image's have in common."""
+    patches = F.normalize(features.float().flatten(2), dim=1)
+    patches = F.normalize(patches - patches.mean(2, keepdim=True), dim=1)
+    return (patches.mT @ patches).clamp_min_(0).square_()
+
+
+def _of_smaller_side(values: Float[Tensor, "V K"], splits: Int64[Tensor, "P K"]) -> Float[Tensor, "V P"]:
+    """Returns, for each bipartition, the smaller of its two sides' sums of the regions' values."""
+    side = splits.to(values.dtype)
+    return torch.minimum(values @ side.T, values @ (1 - side).T)
 
 
 def normalized_cut(affinity: Float[Tensor, "V K K"], splits: Int64[Tensor, "P K"]) -> Float[Tensor, "V P"]:
@@ -137,7 +176,7 @@ def merge_by_border(
     from the border, `labels` from `merge_regions` are returned.
     """
     group = _groups(video_ids)
-    border = torch.cat([strip.flatten(2) for strip in _border_strips(masks)], dim=2).double().mean(2)
+    border = _border_share(masks)
     image = masks.double().mean((2, 3))
     border, image = _pool(border, group), _pool(image, group)
     is_away = _spread(((border < SPARSE * image) & (image > OBJECT_AREA)).long(), group)
@@ -159,13 +198,20 @@ def _describe(
 
     The sums themselves are taken in float32: in float64 they are nearly all of the time that merging takes.
     """
+    weights = _on_patches(masks, features)
+    sums = weights @ features.float().flatten(2).transpose(1, 2)
+    return sums.double(), weights.double().mean(-1)
+
+
+def _on_patches(
+    masks: Float[Tensor, "B K H W"], features: Float[Tensor, "B C h w"]
+) -> Float[Tensor, "B K P"]:
+    """Returns each region's share of each patch of a feature map."""
     rows, columns = (
         _pooling_matrix(size, cells, masks.device)
         for size, cells in zip(masks.shape[-2:], features.shape[-2:], strict=True)
     )
-    weights = (rows.T @ masks.float() @ columns).flatten(2)  # adaptive_avg_pool2d, in half of its time
-    sums = weights @ features.float().flatten(2).transpose(1, 2)
-    return sums.double(), weights.double().mean(-1)
+    return (rows.T @ masks.float() @ columns).flatten(2)  # adaptive_avg_pool2d, in half of its time
 
 
 def _pooling_matrix(size: int, cells: int, device: torch.device) -> Float[Tensor, "size cells"]:
@@ -180,6 +226,11 @@ def _border_evidence(probability: Float[Tensor, "B H W"]) -> Float[Tensor, "B 3"
     means = torch.stack([strip.mean((1, 2)) for strip in _border_strips(probability)], dim=-1)
     covered = torch.where(means > BORDER_SHARE, 1.0, means)
     return torch.stack([covered.sum(-1), means.sum(-1), probability.mean((1, 2))], dim=-1)
+
+
+def _border_share(masks: Float[Tensor, "B K H W"]) -> Float[Tensor, "B K"]:
+    """Returns each region's mean probability along the image border, in float64."""
+    return torch.cat([strip.flatten(2) for strip in _border_strips(masks)], dim=2).double().mean(2)
 
 
 def _border_strips(maps: Float[Tensor, "*B H W"]) -> tuple[Tensor, ...]:

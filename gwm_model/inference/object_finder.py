@@ -51,6 +51,7 @@ from gwm_model.inference.merge import (
     drop_full_masks,
     foreground_probability,
     merge_by_border,
+    merge_by_patches,
     merge_regions,
 )
 from gwm_model.inference.postprocess import NetworkOutput, only_near, postprocess
@@ -223,7 +224,16 @@ class ObjectFinder(VideoPredictor):
             return VideoDecision.second_region(self.device)
         frames = anchors.cpu().numpy()
         pictures = self.content_of(frames[len(frames) // 2]).crop_maps(frames)
-        return self.decide(*self.regions(torch.from_numpy(pictures)))
+        regions, features = self.regions(torch.from_numpy(pictures))
+        decision = self.decide(regions, features)
+        if (
+            self.device.type != "cpu"
+        ):  # a GPU needs less time for these frames than a CPU for the digests of all
+            return decision
+        known = {
+            digest_of(picture): (regions[index], features[index]) for index, picture in enumerate(pictures)
+        }
+        return replace(decision, anchors=known)
 
     def _predict_coarse(
         self,
@@ -242,7 +252,10 @@ class ObjectFinder(VideoPredictor):
 
         def predict_batch(indices: list[int]) -> dict[int, NetworkOutput]:
             batch = torch.from_numpy(np.stack([resized[index] for index in indices]))
-            regions, compared, *maps = self._forward(batch, still=decision is None, with_maps=with_maps)
+            if decision is not None and decision.anchors and contents and not with_maps:
+                regions, compared, *maps = decision.regions_of(batch, partial(self._forward, still=False))
+            else:
+                regions, compared, *maps = self._forward(batch, still=decision is None, with_maps=with_maps)
             if decision is None:
                 objects = self._unless_full(self.object_probability(regions, compared))
             else:
@@ -362,7 +375,7 @@ class ObjectFinder(VideoPredictor):
             with mixed_int8() if is_mixed else autocast(self.device, precision):
                 logits, maps = self.segmenter.forward_scales(pixels, self.input_scales, still=still)
                 compared = (
-                    maps[self.segmenter.compared_map]
+                    self.segmenter.compared_features(maps)
                     if self.merger is None or self.segmenter.finds_objects(still=still)
                     else self._features(self.merger, pixels)
                 )
@@ -391,6 +404,14 @@ class ObjectFinder(VideoPredictor):
         """The feature whitening fitted in training; None in older models, or if another backbone groups regions."""
         return self.segmenter.appearance if self.merger is None else None
 
+    def cut(
+        self, masks: Float[Tensor, "B K h w"], features: Tensor, video_ids: Tensor | None = None
+    ) -> Int64[Tensor, "B K"]:
+        """Returns each region's side, 0 or 1, in a cut of the features' affinities."""
+        if self.segmenter.reduction is not None and self.merge.allows_patches:
+            return merge_by_patches(masks, features, video_ids)
+        return merge_regions(masks, features, video_ids, self.merge.method)
+
     def sides(
         self,
         masks: Float[Tensor, "B K h w"],
@@ -402,7 +423,7 @@ class ObjectFinder(VideoPredictor):
         Without features of appearance, the regions that stay away from the image border are the object; where there are
         none, the cut of `merge_regions` decides.
         """
-        labels = merge_regions(masks, features, video_ids, self.merge.method)
+        labels = self.cut(masks, features, video_ids)
         if not self._knows_appearance:
             labels = merge_by_border(masks, labels, video_ids)
         return labels, choose_foreground(masks, labels, video_ids)

@@ -1,13 +1,15 @@
 """Records which of a segmenter's regions are the object in a video, chosen once per shot so that its masks agree."""
 
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 
 import numpy as np
 import torch
-from jaxtyping import Bool, Float, Int64
+from jaxtyping import Bool, Float, Int64, UInt8
 from torch import Tensor
 
 from gwm_model.flow.flow_refinement import explain_flow
+from gwm_model.images import digest_of
 from gwm_model.inference.merge import foreground_probability
 from gwm_model.inference.stray_parts import StrayParts, remove_stray_parts
 
@@ -22,12 +24,26 @@ class VideoDecision:
     labels: Int64[Tensor, " K"]
     object_is: Int64[Tensor, ""]
     stray: StrayParts | None
+    anchors: Mapping[str, tuple[Tensor, Tensor]] = field(default_factory=dict, compare=False, repr=False)
+    """The regions and features of the frames that decided, by `digest_of` each, so that none is computed twice."""
 
     @staticmethod
     def second_region(device: torch.device) -> "VideoDecision":
         """Returns the fixed choice that region 0 is the background and region 1 the object, with nothing removed."""
         sides = torch.tensor([0, 1], device=device)
         return VideoDecision(sides, sides[1], None)
+
+    def regions_of(
+        self, frames: UInt8[Tensor, "B 3 h w"], forward: Callable[[Tensor], list[Tensor]]
+    ) -> list[Tensor]:
+        """Returns the regions and the features of frames. Only those that are not among `anchors` pass `forward`."""
+        digests = [digest_of(frame.numpy()) for frame in frames]
+        new = {digest: index for index, digest in enumerate(digests) if digest not in self.anchors}
+        known = dict(self.anchors)
+        if new:
+            regions, features = forward(frames[[*new.values()]])
+            known.update(zip(new, zip(regions, features, strict=True), strict=True))
+        return [torch.stack(parts) for parts in zip(*(known[digest] for digest in digests), strict=True)]
 
     def probability(
         self,

@@ -69,7 +69,7 @@ def motion_loss(
         flow = as_float(flow.detach()).to(masks.dtype)
         basis = motion_basis(motion, *flow.shape[2:], flow.device, flow.dtype)
         if residual == "log":
-            return expected_log_residual(masks.flatten(2), flow.flatten(2), basis)
+            return _expected(masks.flatten(2), flow.flatten(2), basis, residual)
         mean_residual = expected_residual if objective == "expected" else CompositeResidual.apply
         loss: Tensor = mean_residual(masks.flatten(2), flow.flatten(2), basis, residual == "root")
         return loss
@@ -79,22 +79,30 @@ def expected_residual(
     masks: Float[Tensor, "B K P"], flow: Float[Tensor, "B 2 P"], basis: Basis, root: bool
 ) -> Float[Tensor, ""]:
     """Returns the mean over pixels of sum_k m_k rho(|F - f_k|^2), f_k fitted with weights m_k."""
-    energy = _squared_residuals(masks, flow, basis)
-    if root:
-        energy.add_(SOFTENING**2).sqrt_()
-    return torch.dot(masks.flatten(), energy.mul_(1.0 / flow.numel()).flatten())
+    return _expected(masks, flow, basis, "root" if root else "squared")
 
 
-def expected_log_residual(
-    masks: Float[Tensor, "B K P"], flow: Float[Tensor, "B 2 P"], basis: Basis
+def _expected(
+    masks: Float[Tensor, "B K P"], flow: Float[Tensor, "B 2 P"], basis: Basis, residual: Residual
 ) -> Float[Tensor, ""]:
-    """Returns the same mean with the Cauchy loss as rho.
+    residuals = _residuals(masks, flow, basis, residual)
+    return torch.dot(masks.flatten(), residuals.mul_(1.0 / flow.numel()).flatten())
 
-    Where it is uncertain to which of two motions a pixel belongs, this makes either of them cheaper than their mean. So
-    spare regions gain little by a ring along the object's outline.
+
+def _residuals(
+    masks: Float[Tensor, "B K P"], flow: Float[Tensor, "B 2 P"], basis: Basis, residual: Residual
+) -> Float[Tensor, "B K P"]:
+    """Returns rho(|F - f_k|^2) at each pixel, without a gradient.
+
+    Where it is uncertain to which of two motions a pixel belongs, `log` makes either of them cheaper than their mean.
+    So spare regions gain little by a ring along the object's outline.
     """
-    energy = _squared_residuals(masks, flow, basis).div_(LOG_SCALE**2).log1p_()
-    return torch.dot(masks.flatten(), energy.mul_(LOG_SCALE**2 / flow.numel()).flatten())
+    energy = _squared_residuals(masks, flow, basis)
+    if residual == "log":
+        return energy.div_(LOG_SCALE**2).log1p_().mul_(LOG_SCALE**2)
+    if residual == "root":
+        return energy.add_(SOFTENING**2).sqrt_()
+    return energy
 
 
 @torch.no_grad()
@@ -162,12 +170,28 @@ def training_loss(
     flow = flow.clamp(-config.flow_clip_px, config.flow_clip_px)
     if config.flow_normalization == "relative":
         flow = normalize_flow(flow)
-    loss_of = partial(motion_loss, motion=config.motion, objective=config.kind, residual=config.residual)
-    if config.max_frame_loss is None:
-        return config.motion_weight * loss_of(masks, flow)
-    frames = zip(torch.split(masks, 1), torch.split(flow, 1), strict=True)
-    frame_losses = torch.stack([loss_of(*frame) for frame in frames])
-    return config.motion_weight * saturated(frame_losses, config.max_frame_loss).mean()
+    if (scale := config.frame_loss_scale) is not None:
+        losses = frame_losses(masks, flow, config)
+        loss = (losses / (losses + scale)).mean()
+    elif config.max_frame_loss is not None:
+        loss = saturated(frame_losses(masks, flow, config), config.max_frame_loss).mean()
+    else:
+        loss = motion_loss(masks, flow, motion=config.motion, objective=config.kind, residual=config.residual)
+    return config.motion_weight * loss
+
+
+def frame_losses(
+    masks: Float[Tensor, "B K H W"], flow: Float[Tensor, "B 2 H W"], config: ObjectiveConfig
+) -> Float[Tensor, " B"]:
+    """Returns the `motion_loss` of each frame."""
+    if config.kind == "composite":
+        loss_of = partial(motion_loss, motion=config.motion, objective=config.kind, residual=config.residual)
+        return torch.stack([*map(loss_of, torch.split(masks, 1), torch.split(flow, 1))])
+    with torch.autocast(masks.device.type, enabled=False):
+        masks = as_float(masks).flatten(2)
+        basis = motion_basis(config.motion, *flow.shape[2:], flow.device, masks.dtype)
+        residuals = _residuals(masks, flow.to(masks.dtype).flatten(2), basis, config.residual)
+        return (masks * residuals).sum((1, 2)) / flow[0].numel()
 
 
 def saturated(losses: Float[Tensor, " B"], limit: float) -> Float[Tensor, " B"]:

@@ -8,6 +8,7 @@ import hashlib
 import os
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import replace
 from pickle import UnpicklingError
 from typing import Any, cast
 
@@ -17,7 +18,17 @@ from torch import Tensor, nn
 
 from gwm_model.config import BACKBONE_VARIABLE, BackboneConfig
 from gwm_model.errors import first_line
-from gwm_model.networks.dinov2 import MEAN, PATCH_PX, SIZES, STD, TRAINED_ON, DinoV2, Size, with_names_of_timm
+from gwm_model.networks.dinov2 import (
+    MEAN,
+    PATCH_PX,
+    SIZES,
+    STD,
+    TRAINED_ON,
+    DinoV2,
+    Size,
+    up_to_keys,
+    with_names_of_timm,
+)
 from gwm_model.networks.hub import cached_timm_weights, not_downloaded, published_dinov2, reach_hub
 from gwm_model.networks.weights import PICKLED, limited_silence, read_weights
 
@@ -46,13 +57,15 @@ class Backbone(nn.Module):
         own = plain_dinov2(config)
         self.is_transformer = own is not None or is_vision_transformer(config.name)
         mean, std = (MEAN, STD) if own else normalization(config.name)
-        self.network = cast("Any", own or create_network(config, self.is_transformer))
+        self.network = cast("Any", own or create_network(_pinned(config), self.is_transformer))
         # The device is named, because no weights file has these values and `torch.device("meta")` would lose them.
         self.mean = nn.Buffer(torch.tensor(mean, device="cpu").view(3, 1, 1), persistent=False)
         self.std = nn.Buffer(torch.tensor(std, device="cpu").view(3, 1, 1), persistent=False)
         if self.is_transformer:
             if isinstance(self.network, DinoV2):
                 self.patch_px = self.stride_px = PATCH_PX
+                if config.features == "keys":
+                    self.network.end_with_keys()
             else:
                 self.prepare_transformer()
             self.channels = [self.network.embed_dim] * len(config.blocks)
@@ -79,10 +92,7 @@ class Backbone(nn.Module):
         with_keys = self.config.features == "keys"
         self.network.prune_intermediate_layers(list(self.config.blocks), prune_norm=with_keys)
         if with_keys:
-            last = self.network.blocks[-1]  # ends with its keys; weights keep their names
-            self.network.blocks[-1] = nn.ModuleDict(
-                {"norm1": last.norm1, "attn": nn.ModuleDict({"qkv": last.attn.qkv})}
-            )
+            self.network.blocks[-1] = up_to_keys(self.network.blocks[-1])
 
     @torch.no_grad()
     def try_another_size(self) -> None:
@@ -112,10 +122,10 @@ class Backbone(nn.Module):
             if not self.is_transformer:
                 return list(self.network(images))
             grid = self.grid_of(images.shape[2:])
-            if isinstance(self.network, DinoV2):
-                tokens = self.network(images, self.config.blocks)
-            elif self.config.features == "keys":
+            if self.config.features == "keys":
                 tokens = self.keys(images)
+            elif isinstance(self.network, DinoV2):
+                tokens = self.network(images, self.config.blocks)
             else:
                 blocks = list(self.config.blocks)
                 tokens = self.network.forward_intermediates(
@@ -129,6 +139,8 @@ class Backbone(nn.Module):
         Blocks are called in turn, because a hook would also catch what other threads compute.
         """
         network = self.network
+        if isinstance(network, DinoV2):
+            return network.keys(images, self.config.blocks)
         tokens, rope = network._pos_embed(network.patch_embed(images)), None
         if isinstance(tokens, tuple):  # DINOv3 gives the positions to each block
             tokens, rope = tokens
@@ -148,8 +160,9 @@ class Backbone(nn.Module):
 def plain_dinov2(config: BackboneConfig) -> DinoV2 | None:
     """Returns gwm's own DINOv2 with its weights loaded, or None if the config needs a network from timm."""
     size = SIZES.get(config.name.removesuffix(TRAINED_ON))
-    is_usual = config.features == "tokens" and config.patch_stride_px is None
-    if size is None or not is_usual or max(config.blocks) >= size.num_blocks:
+    if size is None or config.patch_stride_px is not None or max(config.blocks) >= size.num_blocks:
+        return None
+    if config.features == "keys" and not config.frozen:  # checkpoints number its parameters in timm's order
         return None
     if config.weights == "none":
         return DinoV2(size, max(config.blocks) + 1)
@@ -157,11 +170,7 @@ def plain_dinov2(config: BackboneConfig) -> DinoV2 | None:
         network = DinoV2(size, max(config.blocks) + 1)
     variable = weights_from_environment(config)
     weights = variable if config.weights == "pretrained" else config.weights
-    if not weights:
-        try:
-            weights = published_dinov2(config.name)
-        except OSError as error:
-            raise not_downloaded(config.name, size.repository, size.revision, error) from error
+    weights = weights or _pinned_weights(config.name)
     # timm converts other checkpoints, or says what does not fit or is missing
     with suppress(ValueError, OSError, RuntimeError, KeyError):
         if _takes(network, size, read_weights(weights)):
@@ -170,6 +179,23 @@ def plain_dinov2(config: BackboneConfig) -> DinoV2 | None:
         raise ValueError(f"{os.path.realpath(weights)} is damaged: delete it, and it is downloaded again.")
     _takes(network, size, create_network(config, is_transformer=True).state_dict())
     return network
+
+
+def _pinned(config: BackboneConfig) -> BackboneConfig:
+    """Returns the config with the path of a DINOv2's pinned weights, where timm would download its own copy."""
+    downloads = config.weights == "pretrained" and not weights_from_environment(config)
+    if downloads and config.name.removesuffix(TRAINED_ON) in SIZES:
+        return replace(config, weights=_pinned_weights(config.name))
+    return config
+
+
+def _pinned_weights(name: str) -> str:
+    """Returns the path of a DINOv2's weights at their pinned commit. Raises ValueError if they cannot be had."""
+    size = SIZES[name.removesuffix(TRAINED_ON)]
+    try:
+        return published_dinov2(name)
+    except OSError as error:
+        raise not_downloaded(name, size.repository, size.revision, error) from error
 
 
 def _takes(network: DinoV2, size: Size, weights: Mapping[str, Tensor]) -> bool:

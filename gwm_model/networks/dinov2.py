@@ -5,7 +5,7 @@ reference in the tests.
 """
 
 from collections.abc import Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from jaxtyping import Float
@@ -71,7 +71,11 @@ class Attention(nn.Module):
 
     def forward(self, x: Float[Tensor, "B N C"]) -> Float[Tensor, "B N C"]:
         """Applies attention to the tokens."""
-        queries, keys, values = self.qkv(x).unflatten(2, (3, self.num_heads, -1)).permute(2, 0, 3, 1, 4)
+        return self.after_projection(self.qkv(x))
+
+    def after_projection(self, qkv: Float[Tensor, "B N D"]) -> Float[Tensor, "B N C"]:
+        """Applies attention, given the tokens' concatenated queries, keys and values."""
+        queries, keys, values = qkv.unflatten(2, (3, self.num_heads, -1)).permute(2, 0, 3, 1, 4)
         attend = _head_by_head if is_mixed() else F.scaled_dot_product_attention
         mixed: Tensor = self.proj(attend(queries, keys, values).transpose(1, 2).flatten(2))
         return mixed
@@ -97,13 +101,24 @@ class TransformerBlock(nn.Module):
 
     def forward(self, x: Float[Tensor, "B N C"]) -> Float[Tensor, "B N C"]:
         """Applies the block to the tokens."""
-        x = x + self.attn(self.norm1(x)) * self.ls1["gamma"]
+        return self.after_projection(x, self.attn.qkv(self.norm1(x)))
+
+    def after_projection(
+        self, x: Float[Tensor, "B N C"], qkv: Float[Tensor, "B N D"]
+    ) -> Float[Tensor, "B N C"]:
+        """Applies the block to tokens whose queries, keys and values are already computed."""
+        x = x + self.attn.after_projection(qkv) * self.ls1["gamma"]
         changed: Tensor = x + self.mlp["fc2"](F.gelu(self.mlp["fc1"](self.norm2(x)))) * self.ls2["gamma"]
         return changed
 
 
+def up_to_keys(block: Any) -> nn.Module:
+    """Returns the layers of a transformer block that compute its keys; their weights keep their names."""
+    return nn.ModuleDict({"norm1": block.norm1, "attn": nn.ModuleDict({"qkv": block.attn.qkv})})
+
+
 class DinoV2(nn.Module):
-    """Normalised images -> patch tokens of some of the blocks."""
+    """Normalised images -> patch tokens or attention keys of some of the blocks."""
 
     def __init__(self, size: Size, num_blocks: int):
         super().__init__()
@@ -122,15 +137,39 @@ class DinoV2(nn.Module):
         self, images: Float[Tensor, "B 3 H W"], after: tuple[int, ...]
     ) -> list[Float[Tensor, "B N C"]]:
         """Returns the layer-normalised patch tokens of the blocks listed in `after`, from shallow to deep."""
-        patches = self.patch_embed["proj"](images)
-        first = self.cls_token.expand(images.shape[0], -1, -1)
-        x = torch.cat([first, patches.flatten(2).mT], 1) + self.positions(patches.shape[2], patches.shape[3])
+        x = self._embedded(images)
         outputs = []
         for number, block in enumerate(self.blocks):
             x = block(x)
             if number in after:
                 outputs.append(self.norm(x)[:, 1:])
         return outputs
+
+    def keys(self, images: Float[Tensor, "B 3 H W"], blocks: tuple[int, ...]) -> list[Float[Tensor, "B N C"]]:
+        """Returns the patches' attention keys in these blocks, in the given order and with the heads concatenated."""
+        x = self._embedded(images)
+        keys = {}
+        block: Any
+        for number, block in enumerate(self.blocks):
+            qkv = block.attn.qkv(block.norm1(x))
+            if number in blocks:
+                keys[number] = qkv[:, 1:, self.embed_dim : 2 * self.embed_dim].contiguous()
+            if number < max(blocks):
+                x = block.after_projection(x, qkv)
+        return [keys[number] for number in blocks]
+
+    def end_with_keys(self) -> None:
+        """Removes the layers after the last block's keys. Only `keys` works then."""
+        self.blocks[-1] = up_to_keys(self.blocks[-1])
+        del self.norm
+
+    def _embedded(self, images: Float[Tensor, "B 3 H W"]) -> Float[Tensor, "B N C"]:
+        """Returns the class token and the patch tokens, with their positions."""
+        patches = self.patch_embed["proj"](images)
+        first = self.cls_token.expand(images.shape[0], -1, -1)
+        return torch.cat([first, patches.flatten(2).mT], 1) + self.positions(
+            patches.shape[2], patches.shape[3]
+        )
 
     def positions(self, height: int, width: int) -> Float[Tensor, "1 N C"]:
         """Returns position embeddings for this grid. Frozen ones are cached, which saves 2 % on a CPU."""

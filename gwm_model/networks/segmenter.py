@@ -37,6 +37,7 @@ from gwm_model.networks.general import general_probe
 from gwm_model.networks.heads import UNET_MULTIPLE_PX, LinearProbe, MaskFormerHead, PeakedProbe, UNet, joined
 from gwm_model.networks.hub import hub_file
 from gwm_model.networks.object_probe import ObjectProbes
+from gwm_model.networks.reduced_head import FeatureReduction, ReducedMaskFormerHead
 from gwm_model.networks.residual_head import ResidualHead
 
 FORMAT_VERSION = 1
@@ -52,7 +53,7 @@ class Segmenter(nn.Module):
         super().__init__()
         self.config = config
         self.backbone: Backbone | None = None
-        self.head: UNet | MaskFormerHead | LinearProbe | ResidualHead
+        self.head: UNet | MaskFormerHead | ReducedMaskFormerHead | LinearProbe | ResidualHead
         self.photo_layer: LinearProbe | None = None
         self.appearance: Appearance | None = None
         self.instance_head: InstanceHead | None = None
@@ -78,6 +79,15 @@ class Segmenter(nn.Module):
         elif config.architecture == "residual":
             prior = prior or LinearProbe(sum(self.backbone.channels))  # a saved model's weights follow
             self.head = ResidualHead(self.backbone.channels, config.hidden_channels, prior)
+        elif config.reduced_channels:
+            self.head = ReducedMaskFormerHead(
+                self.backbone.channels,
+                reduced=config.reduced_channels,
+                hidden=config.hidden_channels,
+                num_masks=config.num_masks,
+                num_layers=config.decoder_layers,
+            )
+            self.appearance = Appearance(config.reduced_channels)
         else:
             self.head = MaskFormerHead(
                 self.backbone.channels,
@@ -150,6 +160,15 @@ class Segmenter(nn.Module):
         is_transformer = self.backbone is not None and self.backbone.is_transformer
         return 0 if is_transformer and (self.appearance is not None or self.residual_head is not None) else -1
 
+    def compared_features(self, maps: list[Tensor]) -> Float[Tensor, "B C i j"]:
+        """Returns the features by which patches are compared: the reduced ones, or else those of `compared_map`."""
+        return maps[self.compared_map] if self.reduction is None else self.reduction.forward(maps)
+
+    @property
+    def reduction(self) -> FeatureReduction | None:
+        """What reduces the backbone's features for a head with `reduced_channels`; otherwise None."""
+        return self.head.reduction if isinstance(self.head, ReducedMaskFormerHead) else None
+
     @property
     def residual_head(self) -> ResidualHead | None:
         """The head if it is a `ResidualHead`, which corrects the built-in model; otherwise None."""
@@ -221,7 +240,7 @@ class Segmenter(nn.Module):
     ) -> tuple[Float[Tensor, "B K h w"], Float[Tensor, "B C i j"]]:
         """Returns region logits and the feature map by which patches are compared; arguments as in `forward_scales`."""
         logits, maps = self.forward_scales(images, scales, still=still)
-        return logits, maps[self.compared_map].float()
+        return logits, self.compared_features(maps).float()
 
     def forward_scales(
         self, images: Shaped[Tensor, "B 3 H W"], scales: Sequence[float] = (1.0,), *, still: bool = False
@@ -293,7 +312,10 @@ def save_segmenter(segmenter: Segmenter, folder: Path | str) -> None:
     folder.mkdir(parents=True, exist_ok=True)
     weights = {name: tensor.detach().cpu().contiguous() for name, tensor in segmenter.state_dict().items()}
     save_file(weights, folder / WEIGHTS_FILE)
-    description = {"format_version": FORMAT_VERSION, "segmenter": asdict(segmenter.config)}
+    config = asdict(segmenter.config)
+    if config["reduced_channels"] is None:  # other models keep their bytes, by which outputs recognise them
+        del config["reduced_channels"]
+    description = {"format_version": FORMAT_VERSION, "segmenter": config}
     if segmenter.supervision is not None:
         description["examples"] = asdict(segmenter.supervision)
     if segmenter.finds_instances:

@@ -1,15 +1,26 @@
 """Optical flow beside torchvision's own way, which passes both frames of every pair through the whole network."""
 
 from functools import partial
+from itertools import islice
+from statistics import fmean
 
+import av
+import numpy as np
 import torch
 from common import DATA, davis_frames, read_frames, report, rounded, side_by_side
 
+from gwm.common.torch_setup import keep_memory
+from gwm.labels.mask_files import read_mask_file
 from gwm_model.flow.estimator import FlowEstimator, load_flow_estimator
+from gwm_model.flow.motion import fit_motion
 from gwm_model.flow.raft_weights import load_raft_network
+from gwm_model.images import resize_image, resize_map
 
 WEIGHTS = {"raft_small": "raft-small.pth", "raft_large": "raft-sintel-fp16.pth"}
 FRAMES, UPDATES = 4, 12
+FEWER_UPDATES = 6
+"""Those of conf/paper/cpu/prepare.yaml."""
+SCORED_FRAME = 15
 
 
 @torch.inference_mode()
@@ -26,8 +37,61 @@ def at_once(estimator: FlowEstimator, frames: torch.Tensor) -> torch.Tensor:
     return torch.cat([flows[1][:-1], flows[-1][1:]])
 
 
+def outline_j(flow: torch.Tensor, truth: torch.Tensor) -> float:
+    """The J of the best threshold on a flow's distance from the true background's motion: what it could teach."""
+    background = fit_motion((~truth).float()[None, None], flow[None])[0, 0]
+    farthest_first = (flow - background).norm(dim=0).flatten().argsort(descending=True)
+    hits = truth.flatten()[farthest_first].cumsum(0)
+    unions = truth.sum() + torch.arange(1, truth.numel() + 1) - hits
+    return 100 * float((hits / unions).max())
+
+
+def with_fewer_updates() -> None:
+    """Prints the speed and the outlines of a budget's frames, each with both neighbours, on DAVIS's training videos."""
+    weights = str(DATA / "weights" / WEIGHTS["raft_large"])
+    network = load_raft_network("raft_large", weights).eval()
+    estimator = load_flow_estimator("raft_large", weights, FEWER_UPDATES, precision="float32")
+
+    @torch.inference_mode()
+    def theirs(frames: torch.Tensor) -> list[torch.Tensor]:
+        before, middle, after = torch.split(frames / 127.5 - 1, 1)
+        return [network(middle, other, UPDATES)[-1] for other in (after, before)]
+
+    rows = []
+    for video in sorted((DATA / "DAVIS2016-train/videos").iterdir())[::2]:
+        with av.open(str(video)) as container:
+            decoded = islice(container.decode(video=0), SCORED_FRAME - 1, SCORED_FRAME + 2)
+            images = [resize_image(frame.to_ndarray(format="rgb24"), 240, 432) for frame in decoded]
+        frames = torch.from_numpy(np.stack(images)).permute(0, 3, 1, 2).contiguous()
+        mask = read_mask_file(
+            f"{DATA}/DAVIS2016-train/Annotations/480p/{video.stem}/{SCORED_FRAME:05d}.png"
+        ).mask
+        truth = torch.from_numpy(resize_map(mask, (240, 432)) > 0.5)
+        compared = side_by_side(
+            partial(theirs, frames), partial(estimator, frames, only=[1]), rounds=1, warmup=0
+        )
+        scores = [
+            fmean(outline_j(flow[0], truth) for flow in flows)
+            for flows in (compared.expected, compared.result.values())
+        ]
+        rows.append((compared.reference_s, compared.ours_s, *scores))
+    their_s, our_s, their_j, our_j = np.mean(rows, 0)
+    case = f"raft_large, {FEWER_UPDATES} updates against {UPDATES}, single frames of {len(rows)} videos"
+    report(
+        "flow",
+        case,
+        "times the speed of torchvision's way",
+        their_s / our_s,
+        at_least=2.7,
+        **rounded(gwm_s=our_s),
+    )
+    report("flow", case, "points of outline J lost", their_j - our_j, at_most=1, **rounded(gwm_j=our_j))
+
+
 def main() -> None:
-    """Prints a row for each network."""
+    """Prints a row for each network, and two for fewer updates."""
+    keep_memory()  # as a job's workers do
+    with_fewer_updates()
     frames = torch.from_numpy(read_frames(davis_frames("camel", FRAMES), 240, 432)).permute(0, 3, 1, 2)
     for name, file in WEIGHTS.items():
         weights = str(DATA / "weights" / file)

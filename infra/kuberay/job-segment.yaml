@@ -80,10 +80,14 @@ spec:
               - {key: cloud.google.com/gke-spot, operator: Equal, value: "true", effect: NoSchedule}
               - {key: kubernetes.azure.com/scalesetpriority, operator: Equal, value: spot, effect: NoSchedule}
               - {key: spot, operator: Exists, effect: NoSchedule}
+            # Training caches features in half of this disk: 59 GB with conf/paper/train.yaml. Each step reads from it, so
+            # choose nodes whose ephemeral storage is a local SSD.
+            volumes: [{name: feature-cache, emptyDir: {sizeLimit: 130Gi}}]
             containers:
               - name: ray-worker
                 image: gwm:0.1.0-gpu
-                resources: {requests: {cpu: "7", memory: 28Gi, nvidia.com/gpu: "1"}, limits: {cpu: "7", memory: 28Gi, nvidia.com/gpu: "1"}}
+                resources: {requests: {cpu: "7", memory: 28Gi, ephemeral-storage: 130Gi, nvidia.com/gpu: "1"}, limits: {cpu: "7", memory: 28Gi, nvidia.com/gpu: "1"}}
+                volumeMounts: [{name: feature-cache, mountPath: /home/ray/.cache}]
                 envFrom:
                   - secretRef: {name: gwm-storage}
                   - secretRef: {name: gwm-tracking, optional: true}

@@ -76,6 +76,8 @@ class Download:
     """Objects are above this share of white; without it, as `gwm evaluate` reads masks."""
     test_split: tuple[str, ...] = ()
     """The files that number the images and assign each number to a split; images are cut to their centre squares."""
+    spare_truth: tuple[tuple[str, int], ...] = ()
+    """The sequences and numbers of masks that are published without a frame."""
     num_sequences: int | None = None
     num_images: int | None = None
 
@@ -101,6 +103,7 @@ DOWNLOADS: Mapping[str, Download] = {
         images=("JPEGImages/{sequence}", "PNGImages/{sequence}"),
         truth=("GroundTruth/{sequence}",),
         sequences=tuple(SEGTRACK.split()),
+        spare_truth=(("worm", 0),),
         num_images=1066,
     ),
     "fbms59": Download(
@@ -202,7 +205,8 @@ class Search:
             self.problems.append(f"There are no images in {where}.")
             return
         num_objects = max(map(len, truth.values()))
-        for number in sorted(frames.keys() | truth):
+        needed = {number for number in truth if (sequence, number) not in self.download.spare_truth}
+        for number in sorted(frames.keys() | needed):
             found = truth.get(number, [])
             if number not in frames:
                 self.problems.append(f"{found[0]} is the ground truth of a frame that is not there.")

@@ -52,7 +52,15 @@ CPU_CONFIGS = {
     "prepare_fbms": ["estimate_flow.gaps=[3,-3]"],
     "train": [],
     "train_joint": [],
-    "train_unet": ["segmenter.architecture=unet", "segmenter.height_px=128", "segmenter.width_px=224"],
+    "train_unet": [
+        "segmenter.architecture=unet",
+        "segmenter.reduced_channels=null",
+        "segmenter.hidden_channels=16",
+        "optimizer.learning_rate=3e-3",
+        "optimizer.weight_decay=0.01",
+        "segmenter.height_px=128",
+        "segmenter.width_px=224",
+    ],
     "evaluate": ["anchor_frames=4"],
     "evaluate_crf": ["anchor_frames=4", "refine.method=crf"],
     "evaluate_images": ["protocol=label_free"],
@@ -121,7 +129,7 @@ class Study:
     def config_arguments(self, command: str, config: str) -> list[str]:
         """Returns the arguments that give a command a published config, or its replacement for CPUs."""
         if self.on_cpu:
-            return ["--config", str(CONFIGURATIONS / f"{command}_cpu.yaml"), *CPU_CONFIGS[config]]
+            return ["--config", str(CONFIGURATIONS / "cpu" / f"{command}.yaml"), *CPU_CONFIGS[config]]
         return ["--config", str(CONFIGURATIONS / f"{config}.yaml")]
 
     def prepare(self, data_set: str) -> Path:
@@ -266,9 +274,7 @@ def main() -> None:
     )
     parser.add_argument("--tables", type=int, nargs="+", choices=(1, 2, 3), default=[1, 2, 3])
     parser.add_argument("--smoke", action="store_true", help="a few frames and steps: proves that it runs")
-    parser.add_argument(
-        "--cpu", action="store_true", help="use conf/paper/*_cpu.yaml, and write into OUTPUT/cpu"
-    )
+    parser.add_argument("--cpu", action="store_true", help="use conf/paper/cpu, and write into OUTPUT/cpu")
     asked = parser.parse_args()
     data, output = asked.data.resolve(), asked.output.resolve()
     if asked.cpu:

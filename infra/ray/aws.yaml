@@ -61,6 +61,8 @@ available_node_types:
     node_config:
       <<: *machine
       InstanceType: g6.2xlarge
+      # Training caches features in half of the free disk: 59 GB with conf/paper/train.yaml. Each step reads from it.
+      BlockDeviceMappings: [{DeviceName: /dev/sda1, Ebs: {VolumeSize: 250, VolumeType: gp3, Iops: 4000, Throughput: 600}}]
       InstanceMarketOptions: {MarketType: spot}
 head_node_type: head
 

@@ -19,6 +19,7 @@ from gwm_model.flow.raft import Raft
 from gwm_model.inference.object_finder import ObjectFinder
 from gwm_model.learning.pseudo_labels import NO_LABEL, SURE
 from gwm_model.learning.training import SegmenterLoss, TrainBatch, make_optimizer, train_step
+from gwm_model.networks.precision import autocast
 from gwm_model.networks.segmenter import Segmenter, build_segmenter
 from gwm_model.postprocessing.components import iou
 from tests.pretended_gpu import pretended_gpu
@@ -38,6 +39,7 @@ MASKFORMER = SegmenterConfig(
 CONFIGS = {
     "default": SegmenterConfig(height_px=56, width_px=84),
     "maskformer": MASKFORMER,
+    "reduced": replace(MASKFORMER, reduced_channels=16),
     "unet": replace(MASKFORMER, architecture="unet"),
     "photo layer": replace(MASKFORMER, photo_layer=True),
 }
@@ -67,6 +69,16 @@ def test_two_devices_do_not_mix_and_waits_are_counted() -> None:
         waits.clear()
         assert float(there.sum()) == 3
         assert sum(waits.values()) == 1
+        assert torch.tensor([1], device="cuda").tolist() == [1]
+        assert sum(waits.values()) == 3
+
+
+def test_autocast_lowers_products_unless_it_is_turned_off() -> None:
+    with pretended_gpu(), autocast(torch.device("cuda"), "auto"):
+        there = torch.ones(2, 2, device="cuda")
+        assert ((there @ there).dtype, (there @ there).is_cuda) == (torch.bfloat16, True)
+        with torch.autocast("cuda", enabled=False):
+            assert (there @ there).dtype == torch.float32
 
 
 def segmenter_of(name: str, request: pytest.FixtureRequest, images: torch.Tensor) -> Segmenter:

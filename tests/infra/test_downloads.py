@@ -97,6 +97,7 @@ def test_segtrack_has_all_objects_in_one_mask(write, arrange, tmp_path) -> None:
         write(f"JPEGImages/{name}/{name}_05.bmp", PICTURE)
         for one in range(3 if name == "penguin" else 1):
             write(f"GroundTruth/{name}/{one + 1}/{name}_05.png", grey(*[0] * one, 255))
+    write("GroundTruth/worm/1/worm_00.png", grey(255))  # it is published without a frame
     assert arrange("segtrackv2", num_images=14)
     assert first_row(tmp_path / "target/Annotations/penguin/00005.png") == [1, 1, 1, 0, 0, 0, 0, 0]
     write("JPEGImages/girl/girl_06.bmp", PICTURE)

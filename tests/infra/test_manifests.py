@@ -124,3 +124,17 @@ def check_ray_words(command: str) -> None:
     words = shlex.split(command.removeprefix("RAY_AUTH_MODE=token "))
     assert words[0] == "ray"
     ray_scripts.cli.commands[words[1]].make_context(words[1], words[2:])
+
+
+def test_a_gpu_worker_has_a_disk_for_a_full_feature_cache() -> None:
+    groups = {
+        group["groupName"]: group for group in read(KUBERAY / "cluster.yaml")["spec"]["workerGroupSpecs"]
+    }
+    (container,) = groups["gpu"]["template"]["spec"]["containers"]
+    assert container["volumeMounts"] == [{"name": "feature-cache", "mountPath": "/home/ray/.cache"}]
+    machine = read(PROJECT / "infra/ray/aws.yaml")["available_node_types"]["gpu"]["node_config"]
+    sizes_gib = (
+        int(container["resources"]["requests"]["ephemeral-storage"].removesuffix("Gi")),
+        machine["BlockDeviceMappings"][0]["Ebs"]["VolumeSize"],
+    )
+    assert min(sizes_gib) * 2**30 >= 2 * TrainConfig(flow="", output="").cache.max_bytes

@@ -2,16 +2,24 @@
 
 import json
 import os
+import re
+import shutil
 from pathlib import Path
 
 import pytest
 import torch
 
+import gwm
 from gwm.cli.main import main
 from gwm.common.load_config import load_config
+from gwm.common.torch_setup import keeping_torch_settings
 from gwm.config import TrainConfig
 from gwm.extras.demo.scenes import render_scene, write_davis_layout
+from gwm.tracking.mlflow_logger import MlflowLogger
+from gwm_model.config import WEIGHTS_FILE
+from gwm_model.download import PAPER_BACKBONES
 from gwm_model.learning.training import SegmenterLoss, TrainBatch, make_optimizer, train_step
+from gwm_model.networks.dinov2 import DinoV2
 from gwm_model.networks.segmenter import build_segmenter
 
 PROJECT = Path(__file__).parents[2]
@@ -21,7 +29,11 @@ RAFT = SHARED / "weights" / "raft-sintel-fp16.pth"
 
 
 def run(command: str, *words: str) -> None:
-    assert main([command, *words, "--config", str(PAPER / f"{command}_cpu.yaml"), "tracking.uri=none"]) == 0
+    with keeping_torch_settings():
+        assert (
+            main([command, *words, "--config", str(PAPER / "cpu" / f"{command}.yaml"), "tracking.uri=none"])
+            == 0
+        )
 
 
 def test_an_untrained_network_gets_a_gradient_of_full_length() -> None:
@@ -42,6 +54,83 @@ def test_an_untrained_network_gets_a_gradient_of_full_length() -> None:
         max_gradient_norm=clip_norm,
     )
     assert metrics["gradient_norm"] > clip_norm
+
+
+SMALL = (
+    "segmenter.height_px=56",
+    "segmenter.width_px=84",
+    "num_steps=40",
+    "log_every_steps=10",
+    "precision=float32",
+)
+
+
+@pytest.fixture(scope="module")
+def small_model(rendered_flow: str, dinov2_weights: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    model = tmp_path_factory.mktemp("paper") / "model"
+    run("train", rendered_flow, str(model), *SMALL, "checkpoint_every_steps=20")
+    return model
+
+
+def test_the_loss_falls_between_one_and_zero(small_model: Path) -> None:
+    losses = [values["loss"] for values in json.loads((small_model / "metrics.json").read_text())]
+    assert 1 > losses[0] > losses[-1] > 0
+
+
+def test_a_resumed_training_with_a_small_cache_says_so_and_gives_the_same_model(
+    small_model: Path, rendered_flow: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    shutil.copytree(small_model, tmp_path, dirs_exist_ok=True)
+    for file in (*tmp_path.glob("segmenter.*"), max(tmp_path.glob("training/step_*"))):
+        file.unlink()
+    run("train", rendered_flow, str(tmp_path), *SMALL, "cache.max_bytes=50000")
+    messages = capsys.readouterr().err
+    assert "resumes from step 20" in messages
+    assert messages.count("the feature cache has room for 7 of the") == 1
+    assert (tmp_path / WEIGHTS_FILE).read_bytes() == (small_model / WEIGHTS_FILE).read_bytes()
+
+
+@pytest.mark.usefixtures("without_ray")
+def test_each_frame_passes_the_backbone_once(
+    small_model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_davis_layout(tmp_path / "davis", {"scene": render_scene(0, num_frames=8)})
+    batch_sizes = []
+    keys = DinoV2.keys
+
+    def counted_keys(network: DinoV2, images: torch.Tensor, blocks: tuple[int, ...]) -> list[torch.Tensor]:
+        batch_sizes.append(len(images))
+        return keys(network, images, blocks)
+
+    monkeypatch.setattr(DinoV2, "keys", counted_keys)
+    run("evaluate", str(small_model), f"{tmp_path}/davis", f"output={tmp_path}/scores")
+    assert sum(batch_sizes) == 8
+    batch_sizes.clear()
+    run("segment", f"{tmp_path}/davis/JPEGImages", f"{tmp_path}/masks", f"model={small_model}", "frames=true")
+    assert sum(batch_sizes) == 8
+
+
+@pytest.mark.usefixtures("without_ray")
+def test_segment_says_how_it_merged_and_shows_the_regions(
+    small_model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_davis_layout(tmp_path, {"scene": render_scene(0, num_frames=2)})
+    tags = {}
+    monkeypatch.setattr(MlflowLogger, "set_tags", lambda _, new: tags.update(new))
+    summary = gwm.segment(tmp_path / "JPEGImages", tmp_path / "masks", model=small_model, frames=False)
+    assert summary["merging"] == {
+        "method": "normalised cut",
+        "regions": 4,
+        "features": "keys of vit_small_patch14_dinov2.lvd142m",
+        "affinity": "patches",
+    }
+    assert tags["gwm.merging.method"] == "normalised cut"
+    assert len(re.findall(r'<img[^>]* alt="[^"]*regions', (tmp_path / "masks/report.html").read_text())) >= 2
+
+
+def test_the_download_has_the_networks_of_all_the_papers_configs() -> None:
+    named = {name for file in PAPER.rglob("*.yaml") for name in re.findall(r" name: (\S+)", file.read_text())}
+    assert named == {*PAPER_BACKBONES}
 
 
 @pytest.mark.slow

@@ -215,7 +215,7 @@ def _as_linear(start: Segmenter) -> tuple[Segmenter, Float[Tensor, " D"]]:
     backbone = copy.deepcopy(cast("Backbone", start.backbone))
     own = sorted(backbone.config.blocks)
     places = [*range(len(backbone.channels))]
-    if isinstance(backbone.network, DinoV2):
+    if isinstance(backbone.network, DinoV2) and backbone.config.features == "tokens":
         blocks = sorted({*own, *(block for block in MORE_BLOCKS if block < own[-1])})
         backbone.config, places = replace(backbone.config, blocks=tuple(blocks)), [*map(blocks.index, own)]
         backbone.channels = backbone.channels[:1] * len(blocks)

@@ -22,6 +22,7 @@ from gwm.formats.validation import read_validation
 from gwm.masks.flagged import flagged_summary
 from gwm.masks.image_files import FileWriter
 from gwm.masks.job import own_model, tidy_output, write_masks
+from gwm.masks.merging import record_merging
 from gwm.report.masks import write_segment_report
 
 
@@ -58,6 +59,7 @@ def segment_with_model(
             errors=running.totals.num_errors,
             **running.sum_up(),
             **flagged_summary(job.output, running.entries),
+            **record_merging(running),
             **videos.check(running),
             **rendered,
             **validation_of(job, running.entries),

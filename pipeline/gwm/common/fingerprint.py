@@ -74,6 +74,8 @@ ADDED: Mapping[str, Scalar] = {
     "use_teacher": True,
     "keep_empty": False,
     "objective.max_frame_loss": None,
+    "objective.frame_loss_scale": None,
+    "segmenter.reduced_channels": None,
     "merge.drop_full_masks": True,
     "refine.remove_bars": True,
     **{f"refine.{step}": None for step in get_args(RefineStep)},

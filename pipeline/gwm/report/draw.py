@@ -43,8 +43,10 @@ def draw_samples(
         return drawn
     # Where keyframes are rare, to decode on from the last sample is far quicker than to begin anew.
     samples = sorted(samples, key=_place)
+    has_regions = any(sample.regions for sample in samples)
+    stage = DrawSample(limits, flow, keep_open=not executor.on_ray, has_regions=has_regions)
     with Progress("report", unit="pictures", total=len(samples)) as progress:
-        for sample in executor.run([DrawSample(limits, flow, keep_open=not executor.on_ray)], samples):
+        for sample in executor.run([stage], samples):
             drawn.append(sample)
             progress.advance()
     if not executor.on_ray:
@@ -59,7 +61,10 @@ def _place(sample: Sample) -> tuple[str, int]:
 class DrawSample(Stage[Sample, Sample]):
     """The pipeline stage that draws one example frame's masks and flow for the report, or notes why it cannot."""
 
-    def __init__(self, limits: DecodeLimits, flow: str | None, *, keep_open: bool = False) -> None:
+    def __init__(
+        self, limits: DecodeLimits, flow: str | None, *, keep_open: bool = False, has_regions: bool = False
+    ) -> None:
+        self._has_regions = has_regions
         self._limits, self._flow, self._keep_open = limits, flow, keep_open
 
     def work(self, unit: Sample) -> Iterator[Sample]:
@@ -87,6 +92,8 @@ class DrawSample(Stage[Sample, Sample]):
             yield "flow", _flow_picture(self._flow, sample, size)
         if sample.regions:
             yield "regions", colour_regions(np.stack([_mask(rle, sample, size) for rle in sample.regions]))
+        elif self._has_regions:
+            yield "regions", None
         if sample.objects or sample.objects.has_confidences or sample.true_boxes is not None:
             yield "objects", objects_picture(image, sample)
         for title, rle in sample.masks.items():

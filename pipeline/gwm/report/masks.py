@@ -24,6 +24,7 @@ from gwm.io import storage
 from gwm.media.legend import class_colours
 from gwm.report.draw import draw_samples
 from gwm.report.page import NAME, Report, Sample, update_report
+from gwm.report.regions import MAX_COMPUTED, with_regions
 from gwm.report.samples import (
     chosen_masks,
     images_without_mask,
@@ -106,6 +107,9 @@ def _segment_report(
         rows = [*section.rows_to_show(rows, inputs)]
     legend = class_colours([category.name for category in dataset.record.classes])
     samples = [mask_to_draw(row, inputs, legend) for row in rows]
+    merging = summary.get("merging", {})
+    if job.model and "regions" in merging and not config.write_segments:
+        samples = with_regions(samples, job.model, config)
     are_frames = all(row.frame_index is not None for row in rows)  # one process decodes on from the last
     num_images, num_quarantined = summary["dataset"]["num_rows"], summary["units"]["quarantined"]
     capabilities = job.model.capabilities if job.model else None
@@ -117,6 +121,7 @@ def _segment_report(
             "large videos, the preceding keyframes are shown. Sharpness (the column quality) measures how confident "
             "a mask is, and is 0 for an empty mask. It does not tell whether the object is the right one. "
         )
+        + _about_merging(merging, config)
         + _about_labels(summary, capabilities),
         facts={
             "images": config.images,
@@ -143,6 +148,17 @@ def _segment_report(
     for section in sections:
         report = section.added_to(report)
     return report
+
+
+def _about_merging(merging: Mapping[str, Any], config: SegmentConfig) -> str:
+    if "regions" not in merging:
+        return ""
+    text = f"The network's {merging['regions']} regions were merged by {merging['method']}"
+    if "features" in merging:
+        text += f", with the {merging['features']}"
+    if not config.write_segments:
+        text += f". Up to {MAX_COMPUTED} samples show their regions, and with write_segments=true all do"
+    return f"{text}. "
 
 
 def _about_labels(summary: Mapping[str, Any], capabilities: Capabilities | None) -> str:

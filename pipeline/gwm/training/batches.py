@@ -3,7 +3,7 @@
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence, Set
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from types import MappingProxyType
 from typing import TypeVar
@@ -167,7 +167,7 @@ class BatchLoader:
         """Returns one rank's part of the batch of `step`, on the CPU; reads any frame not prefetched in `frames`."""
         rank_ids = share.part(ids)
         missing = [id_ for id_ in dict.fromkeys(rank_ids) if not self.cache.holds(id_)]
-        ready = dict(zip(missing, self._made(missing, frames), strict=True)) if missing else {}
+        ready = dict(zip(missing, self.uncached(missing, frames), strict=True)) if missing else {}
         samples = [self.cache.get(id_, ready.__getitem__) for id_ in rank_ids]
         for id_ in rank_ids:
             self._reading.pop(id_, None)
@@ -199,7 +199,7 @@ class BatchLoader:
             return sample.flow[[generator.choice(existing, min(2, len(existing)), replace=False).min()]]
         return sample.flow[np.resize(existing, len(sample.flow))]
 
-    def _made(self, ids: Sequence[int], frames: Frames) -> list[CachedFrame]:
+    def uncached(self, ids: Sequence[int], frames: Frames = NO_FRAMES) -> list[CachedFrame]:
         """Reads frames and computes their features, resized flow and pseudo-labels: batched on a GPU, threaded on CPUs.
 
         On CPUs, the labeller thus uses all cores too, and results do not depend on how frames are batched, which
@@ -252,7 +252,23 @@ class BatchLoader:
             samples.append(
                 CachedFrame(pixels[place], frame_features, flow.half().numpy(), frame.has_flow, label)
             )
-        return samples
+        return [*map(self.reduced, samples)]
+
+    def reduced(self, sample: CachedFrame) -> CachedFrame:
+        """Returns a sample with the principal components of its features, if the head has them and they are fitted."""
+        reduction = self.segmenter.reduction
+        if reduction is None or reduction.is_new:
+            return sample
+        components = reduction(self.maps_of(sample))[0]
+        sample = replace(sample, features=[components.half().cpu().contiguous().numpy()])
+        if self.config.objective.self_training_weight:
+            return sample
+        # Nothing else reads the image, which would be most of a step's data.
+        return replace(sample, image=sample.image[:, :1, :1].copy())
+
+    def maps_of(self, sample: CachedFrame) -> list[Tensor]:
+        """Returns a sample's features as a batch of one, on the segmenter's device."""
+        return [torch.from_numpy(maps)[None].to(self.device).float() for maps in sample.features]
 
     def _gets_label(self, frame: Frame, frame_id: int) -> bool:
         return bool(frame.has_flow.any()) and (
@@ -332,6 +348,8 @@ def flow_for_loss(
         flow = flow * torch.tensor([size[1] / flow.shape[3], size[0] / flow.shape[2]]).view(2, 1, 1)
     if objective.flow_resize == "nearest":
         return F.interpolate(flow, size=size, mode="nearest")
+    if objective.flow_resize == "centre":
+        return F.interpolate(flow, size=size, mode="nearest-exact")
     return F.interpolate(flow, size=size, mode="bilinear", antialias=True)
 
 

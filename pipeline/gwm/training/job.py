@@ -221,7 +221,8 @@ def training_job(
 def video_split(training: TrainingPlan) -> VideoSplit | None:
     """Splits the videos into training and validation; None if comparing with the built-in model is not possible."""
     segmenter, job = training.segmenter, training.job
-    is_comparable = segmenter.config.backbone.frozen and segmenter.general_probe() is not None
+    has_whole_features = segmenter.config.backbone.frozen and segmenter.reduction is None
+    is_comparable = has_whole_features and segmenter.general_probe() is not None
     if not (job.output.record.settings.trains_probe and is_comparable) or job.config.objective.is_published:
         return None
     split = split_videos(training.flow)

@@ -15,6 +15,7 @@ from gwm.tracking.mlflow_logger import MlflowLogger
 
 Event = dict[str, Any]
 PHASES = {
+    "reduced": ("principal components", "frames"),
     "prepared": ("pseudo-labels", "frames"),
     "outlined": ("instance labels", "frames"),
     "instances": ("instance head", "per cent"),

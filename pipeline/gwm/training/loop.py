@@ -27,6 +27,7 @@ from gwm.training.held_out import HeldOutVideos
 from gwm.training.initial import initial_segmenter
 from gwm.training.instances import InstanceTraining
 from gwm.training.ranks import Ranks
+from gwm.training.reduction import fit_reduction
 from gwm.training.sample_cache import SampleCache, nameless_file
 from gwm.training.split import VideoSplit
 from gwm.training.steps import StepLoop, Trained, WorkerJob, mean_of_good
@@ -117,6 +118,7 @@ def train_worker(job: TrainJob, ranks: Ranks) -> None:
     state, config = rank.state, job.config
     rank.tell({"state": state, "begins": True})
     try:
+        fit_reduction(rank.loader, rank.share, rank.tell)
         rank.fit_gate()
     finally:
         rank.loader.pseudo_labels.store.write()
@@ -160,6 +162,7 @@ class Rank(StepLoop):
             stores_labels=True,
         )
         self.loader.probe_weights = split.probe_weights if split else None
+        self.has_checked_cache = False
         self.validation = Validation(self.loader)
         self.held_out = (
             HeldOutVideos(self.loader, job.flow, split) if split and self.share.rank == 0 else None
@@ -242,7 +245,7 @@ class Rank(StepLoop):
         first = list(islice(batches, num_batches))
         with torch.no_grad():
             maps = [batch.features or self.segmenter.features(batch.images) for batch in first]
-        appearance.learn([each[self.segmenter.compared_map] for each in maps])
+        appearance.learn([self.segmenter.compared_features(each) for each in maps])
         return chain(first, batches)
 
     def update(self, batch: TrainBatch) -> dict[str, float]:
@@ -272,6 +275,23 @@ class Rank(StepLoop):
             picture = training_picture(self.segmenter, self.loader)
             self.tell({"picture": picture, "step": state.step})
         self.save_if_due(self)
+        self.warn_of_small_cache()
+
+    def warn_of_small_cache(self) -> None:
+        """After this process's first step, says if frames will pass the frozen backbone again for lack of room."""
+        if self.has_checked_cache or self.share.rank:
+            return
+        self.has_checked_cache = True
+        num_frames = self.loader.flow.num_frames
+        repeats_frames = self.config.num_steps * self.config.batch_size > num_frames
+        backbone = self.segmenter.backbone
+        if (
+            repeats_frames
+            and backbone
+            and backbone.config.frozen
+            and (shortage := self.loader.cache.shortage(num_frames))
+        ):
+            self.tell({"said": f"warning: {shortage}"})
 
     def write_checkpoint(self) -> None:
         """Saves new pseudo-labels, and on rank 0 a checkpoint of the state, which is the same on all ranks."""

@@ -97,14 +97,33 @@ class SampleCache:
             self.file.seek(self._start(frame_id) + self.sample_bytes)
             return self.file.read(1) == b"\1"
 
+    def shortage(self, num_frames: int) -> str:
+        """Returns a message if not all frames fit, or else an empty string; valid after the first `get`."""
+        needed_bytes = self._start(num_frames)
+        disk_bytes = (self._taken_bytes() + shutil.disk_usage(self.file.name).free) // 2
+        remedies = []
+        if needed_bytes > self.max_bytes:
+            remedies.append(f"set cache.max_bytes={needed_bytes}")
+        if needed_bytes > disk_bytes:
+            remedies.append(f"name a local disk with {2 * needed_bytes / 1e9:.3g} GB free in cache.directory")
+        if not remedies:
+            return ""
+        num_cached = min(self.max_bytes, disk_bytes) // self._start(1)
+        return (
+            f"the feature cache has room for {num_cached:,} of the {num_frames:,} frames, so the others pass the "
+            f"backbone again whenever they are drawn. To train faster, {' and '.join(remedies)}."
+        )
+
+    def _taken_bytes(self) -> int:
+        file = os.fstat(self.file.fileno())
+        return file.st_blocks * BLOCK_BYTES if hasattr(file, "st_blocks") else file.st_size  # Windows
+
     def _start(self, frame_id: int) -> int:
         return frame_id * (self.sample_bytes + 1)
 
     def _has_room(self) -> bool:
         """Returns whether free disk space still exceeds the cache's size; checkpoints and other programs need some."""
-        file = os.fstat(self.file.fileno())
-        taken = file.st_blocks * BLOCK_BYTES if hasattr(file, "st_blocks") else file.st_size  # Windows
-        return taken + self.sample_bytes <= shutil.disk_usage(self.file.name).free
+        return self._taken_bytes() + self.sample_bytes <= shutil.disk_usage(self.file.name).free
 
     def _keep(self, frame_id: int, sample: CachedFrame) -> None:
         self.file.seek(self._start(frame_id))

@@ -80,7 +80,7 @@ def regions_of(segmenter: Segmenter, batch: TrainBatch) -> tuple[Tensor, Tensor]
         logits, maps = segmenter.logits(batch.features, batch.images), batch.features
     else:
         logits, maps = segmenter.forward_resized(batch.images)
-    return logits.softmax(1), maps[segmenter.compared_map]
+    return logits.softmax(1), segmenter.compared_features(maps)
 
 
 def object_masks(segmenter: Segmenter, regions: Tensor, features: Tensor) -> Tensor:

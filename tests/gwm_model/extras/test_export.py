@@ -25,6 +25,13 @@ MASKFORMER = SegmenterConfig(
 KEYS = replace(
     MASKFORMER, num_masks=4, image_skip=False, backbone=replace(MASKFORMER.backbone, features="keys")
 )
+REDUCED = replace(
+    KEYS,
+    height_px=56,
+    width_px=84,
+    reduced_channels=16,
+    backbone=BackboneConfig(features="keys", blocks=(0, 1)),
+)
 
 
 @pytest.mark.parametrize(
@@ -32,6 +39,8 @@ KEYS = replace(
     [
         pytest.param(UNET, "program", marks=pytest.mark.slow),
         pytest.param(KEYS, "program", marks=pytest.mark.slow),
+        pytest.param(REDUCED, "program", marks=pytest.mark.slow, id="reduced-program"),
+        pytest.param(REDUCED, "onnx", marks=pytest.mark.slow, id="reduced-onnx"),
         pytest.param(UNET, "onnx", marks=pytest.mark.slow),
         pytest.param(MASKFORMER, "onnx", marks=pytest.mark.slow),
         pytest.param(SegmenterConfig(), "program", marks=pytest.mark.slow),

@@ -3,6 +3,7 @@
 import subprocess
 import sys
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Literal
 
@@ -45,6 +46,16 @@ def test_features_are_those_of_timm(weights: Path, size: tuple[int, int]) -> Non
         )
     for maps, wanted in zip(found, expected, strict=True):
         torch.testing.assert_close(maps, wanted, atol=1e-4, rtol=1e-4)
+
+
+def test_keys_and_their_stored_weights_are_those_of_timm(dinov2_weights: str) -> None:
+    config = BackboneConfig(features="keys", blocks=(1, 3))
+    own = load_backbone(config)
+    reference = load_backbone(replace(config, frozen=False))
+    assert (isinstance(own.network, DinoV2), isinstance(reference.network, DinoV2)) == (True, False)
+    assert own.state_dict().keys() == reference.state_dict().keys()
+    images = torch.rand(2, 3, 56, 84)
+    torch.testing.assert_close(own(images), reference(images), atol=1e-3, rtol=1e-3)
 
 
 def test_kept_positions_follow_the_grid_and_the_weights(weights: Path) -> None:

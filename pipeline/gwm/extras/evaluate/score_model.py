@@ -5,14 +5,14 @@ from typing import NamedTuple, cast
 
 import numpy as np
 import torch
-from jaxtyping import Bool, Float, Int64
+from jaxtyping import Float, Int64
 from torch import Tensor
 
 from gwm.common.errors import UnitError, as_gwm_error
 from gwm.common.torch_setup import set_up_torch
 from gwm.config import EvaluateConfig, SegmentConfig
 from gwm.engine.job import Job
-from gwm.extras.evaluate.metrics import Scores, image_scores, mask_scores, truth_checks
+from gwm.extras.evaluate.metrics import Scores, image_scores, jaccard, mask_scores, truth_checks
 from gwm.extras.evaluate.plan import FramesToScore, ScoredFrames
 from gwm.extras.evaluate.score_sequence import ScoreSequence, extremes, sample_of
 from gwm.formats.flow_reader import VideoFlow, read_video_flow
@@ -24,7 +24,8 @@ from gwm.masks.plan_chunks import window_spans
 from gwm.media.images import Mask
 from gwm.report.page import Sample
 from gwm_model.detector.interface import ModelOutput
-from gwm_model.inference.merge import bipartitions, merge_regions
+from gwm_model.inference.merge import bipartitions
+from gwm_model.inference.object_finder import ObjectFinder
 from gwm_model.inference.postprocess import NetworkOutput, Prediction, postprocess
 from gwm_model.inference.predictor import Predictor, VideoPredictor
 from gwm_model.inference.video_decision import VideoDecision
@@ -84,7 +85,7 @@ class ScoreModel(ScoreSequence):
         if not isinstance(output, NetworkOutput) or output.features is None:
             return torch.arange(2)
         features = output.features[None].cpu()
-        return merge_regions(output.regions[None], features, method=self._config.merge.method)[0]
+        return cast("ObjectFinder", self._predictor).cut(output.regions[None], features)[0]
 
 
 class ScoredFrame(NamedTuple):
@@ -196,26 +197,25 @@ def protocol_scores(
     cut, the one nearer to the truth. oracle: of all bipartitions' sides. As in the paper's code, the last two lack
     the postprocessing of the object's mask and count two empty masks as 0, so they may be below label_free.
     """
-    target = torch.from_numpy(truth).to(regions.device)
     sides = torch.stack([labels, 1 - labels])
     splits = bipartitions(len(regions), regions.device)
     every = torch.cat([splits, 1 - splits])
     return {
         **{f"{name}_label_free": value for name, value in label_free.items()},
-        "j_paper": _best(regions, target, sides),
-        "j_oracle": _best(regions, target, every),
+        "j_paper": _best(regions, truth, sides),
+        "j_oracle": _best(regions, truth, every),
     }
 
 
-def _best(regions: Float[Tensor, "K H W"], truth: Bool[Tensor, "H W"], sides: Int64[Tensor, "S K"]) -> float:
+def _best(regions: Float[Tensor, "K H W"], truth: Mask, sides: Int64[Tensor, "S K"]) -> float:
     """The highest J of the sides (sets of regions, 1 = member); 0 if mask and truth are empty."""
-    pixels, target = regions.flatten(1), truth.flatten()
+    pixels = regions.flatten(1)
     best = 0.0
     for some in torch.split(sides, SIDES_AT_ONCE):
-        chosen = some.to(pixels.dtype) @ pixels > 0.5
-        both = (chosen & target).sum(1)
-        either = (chosen | target).sum(1)
-        best = max(best, float((both / either.clamp_min(1)).max()))
+        for probability in (
+            (some.to(pixels.dtype) @ pixels).cpu().numpy()
+        ):  # NumPy counts far faster than torch
+            best = max(best, jaccard(probability.reshape(truth.shape) > 0.5, truth, both_empty=0.0))
     return best
 
 
@@ -227,5 +227,5 @@ def _inside(scores: Scores, unit: FramesToScore, number: int) -> Scores:
 
 def regions_of(found: Float[Tensor, "K H W"]) -> list[Mask]:
     """Each region where it is the most probable one."""
-    nearest = found.argmax(0).cpu().numpy()
+    nearest = found.max(0).indices.cpu().numpy()  # `argmax` is many times slower along this axis
     return [np.equal(nearest, region) for region in range(len(found))]

@@ -1,0 +1,36 @@
+# The paper's method on a CPU, second command: MaskFormer on frozen DINOv2-S, with four regions and the motion loss alone.
+#   gwm train flow model --config conf/paper/cpu/train.yaml
+# gwm_model/paper.md has the scores, and the reason for each difference from the published config.
+segmenter:
+  architecture: maskformer
+  num_masks: 4
+  # Limbs and thin parts need more patches than the usual size has.
+  height_px: 364
+  width_px: 644
+  # The published code's features. Keys transfer better than tokens from one video to the next.
+  backbone:
+    features: keys
+    blocks: [5, 7, 9, 11]
+  reduced_channels: 128
+  hidden_channels: 32
+  decoder_layers: 1
+objective:
+  motion: quadratic
+  # With squared residuals, a ring with the mean of both motions halves the loss wherever the outline is uncertain.
+  residual: log
+  # Without this, water and near scenery join the object's region, because they leave the most flow to explain.
+  frame_loss_scale: 0.01
+  appearance_weight: 0
+  self_training_weight: 0
+  # Averaging would blur the flow's edges further.
+  flow_resize: centre
+optimizer:
+  learning_rate: 1e-2
+  # So few frames need a strong decay, or the head learns the flow's mistakes.
+  weight_decay: 1.5
+  warmup_steps: 30
+  decay_fraction: 1
+num_steps: 600
+batch_size: 8
+int8_features: true
+instance_steps: 0

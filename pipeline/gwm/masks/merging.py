@@ -1,0 +1,39 @@
+"""Describes how a job merges a model's regions into object and background, for its summary and for MLflow."""
+
+from typing import Any
+
+from gwm.config import SegmentConfig
+from gwm.engine.job import Job
+from gwm.engine.job_run import JobRun
+from gwm.formats.model import model_description
+
+METHODS = {"exact": "normalised cut", "scikit_learn": "spectral clustering"}
+
+
+def record_merging(running: JobRun) -> dict[str, Any]:
+    """Tags the job's MLflow run with its way of merging; returns the summary's `merging`."""
+    merging = _merging(running.job)
+    running.logger.set_tags({f"gwm.merging.{key}": str(value) for key, value in merging.items()})
+    return {"merging": merging}
+
+
+def _merging(job: Job[SegmentConfig]) -> dict[str, Any]:
+    """Returns the `method`, and for a cut what it compares. It loads no network, since a rerun may need none."""
+    with model_description(str(job.config.model)) as description:
+        segmenter = description.get("segmenter", {})
+    if segmenter.get("architecture") not in ("maskformer", "unet"):
+        return {"method": "none"}
+    merge = job.config.merge
+    if merge.features == "backbone":
+        features = f"{merge.backbone.features} of {merge.backbone.name}"
+    elif segmenter["architecture"] == "maskformer":
+        features = "{features} of {name}".format(**segmenter["backbone"])
+    else:
+        return {"method": "contact with the border", "regions": segmenter["num_masks"]}
+    by_patches = "reduced_channels" in segmenter and merge.allows_patches
+    return {
+        "method": METHODS[merge.method],
+        "regions": segmenter["num_masks"],
+        "features": features,
+        "affinity": "patches" if by_patches else "region means",
+    }

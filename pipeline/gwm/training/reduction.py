@@ -1,0 +1,41 @@
+"""Fits the principal components of a head with `reduced_channels`, before the first step of its training."""
+
+from collections.abc import Callable
+
+import torch
+
+from gwm.training.batches import BatchLoader, Share
+from gwm.training.log import Event
+from gwm.training.ranks import summed
+from gwm.training.sample_cache import CachedFrame
+from gwm_model.cores import MOST_AT_ONCE, in_lists, one_thread_each
+from gwm_model.images import anchor_positions
+from gwm_model.networks.reduced_head import feature_moments
+
+NUM_FRAMES = 64
+"""The components are fitted to so many evenly spaced frames, whose whole features stay in memory until then."""
+
+
+def fit_reduction(loader: BatchLoader, share: Share, tell: Callable[[Event], None]) -> None:
+    """Fits the segmenter's reduction if it has a new one, and caches those frames. All ranks must call it."""
+    reduction = loader.segmenter.reduction
+    if reduction is None or not reduction.is_new:
+        return
+    own_ids = share.part(anchor_positions(loader.flow.num_frames, NUM_FRAMES))
+    samples: list[CachedFrame] = []
+    for ids in in_lists(own_ids, MOST_AT_ONCE):
+        samples += loader.uncached(ids)
+        tell({"reduced": len(samples), "total": len(own_ids)})
+
+    size = len(reduction.mean) + 1
+    moments = torch.zeros(size, size, dtype=torch.float64, device=loader.device)
+    for sample in samples:
+        moments += feature_moments(loader.maps_of(sample))
+    reduction.fit(summed(moments, share))
+    if share.world_size > 1:  # another machine may give an axis the opposite sign
+        torch.distributed.broadcast(reduction.axes, 0)
+
+    with one_thread_each(loader.device) as on_cores:  # as for a frame that a resumed run computes again
+        reduced = dict(zip(own_ids, on_cores(loader.reduced, samples), strict=True))
+    for frame_id in own_ids:
+        loader.cache.get(frame_id, reduced.__getitem__)
