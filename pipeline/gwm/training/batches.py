@@ -29,6 +29,7 @@ from gwm_model.config import InferencePrecision, ObjectiveConfig
 from gwm_model.cores import one_thread_each
 from gwm_model.images import Image, anchor_positions
 from gwm_model.learning.labeller import prior_of, without_overlays
+from gwm_model.learning.motion_agreement import is_label_reliable
 from gwm_model.learning.pseudo_labels import NO_LABEL
 from gwm_model.learning.training import TrainBatch
 from gwm_model.networks.precision import autocast, inference_precision
@@ -233,7 +234,11 @@ class BatchLoader:
             stored = torch.from_numpy(contents[place].crop_maps(frame.flow))
             flow = flow_for_loss(stored, self.mask_size, self.config.objective)
             label = np.full(self.mask_size, NO_LABEL, np.int8)
-            if frame_id is not None and self._gets_label(frame, frame_id):
+            if (
+                frame_id is not None
+                and self._gets_label(frame, frame_id)
+                and self._is_label_used(flow[torch.tensor(frame.has_flow)])
+            ):
                 prior = prior_of(
                     self.general_probe, [each[place : place + 1] for each in maps], self.mask_size
                 )
@@ -274,6 +279,11 @@ class BatchLoader:
         return bool(frame.has_flow.any()) and (
             self.segmenter.residual_head is not None or frame_id in self.held_out
         )
+
+    def _is_label_used(self, flow: Float[Tensor, "G 2 H W"]) -> bool:
+        """Whether a frame with this flow needs its pseudo-label, for the default head's loss or for validation."""
+        is_residual = self.segmenter.residual_head is not None
+        return is_residual or is_label_reliable(flow, has_prior=self.general_probe is not None)
 
     def watched(self, frame_id: int, frame: Frame) -> np.ndarray | None:
         """Returns a frame's region of interest, or None. Anything outside it counts as background, even if it moves."""
