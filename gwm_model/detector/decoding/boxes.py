@@ -4,14 +4,18 @@ from typing import NamedTuple
 
 import cv2
 import numpy as np
-from jaxtyping import Float, Int
+from jaxtyping import Bool, Float, Int
 
 from gwm_model.detector.decoding.views import HeadView
 from gwm_model.detector.settings import DecodingSettings
-from gwm_model.postprocessing.boxes import Boxes, area, paired_ious
+from gwm_model.postprocessing.boxes import Boxes, area, intersections, paired_ious, size
 
 VOTES_AT_ONCE = 2500
 """Suppression compares this many votes at a time, which is a little more than the cells of an image without tiles."""
+BRIDGE_IOU = 0.5
+"""A box lies halfway between two others if its IoU with their mean is higher than this."""
+BRIDGE_COVER = 0.75
+"""They leave no room for an object there if they cover more than this share of it."""
 
 Indices = Int[np.ndarray, " N"]
 GridBoxes = Int[np.ndarray, "N 4"]
@@ -74,7 +78,29 @@ def decode_boxes(view: HeadView, settings: DecodingSettings) -> ScoredBoxes:
     scores = vote_scores[winners] * support**settings.support_power
     scores *= _likeness_factors(view.likeness.ravel(), inside, voters, settings)
     is_kept = scores >= settings.min_score
+    is_kept[is_kept] = ~_are_bridges(boxes[is_kept], scores[is_kept], settings.small_object_cells)
     return ScoredBoxes(boxes[is_kept], scores[is_kept])
+
+
+def _are_bridges(
+    boxes: Float[np.ndarray, "N 4"], scores: Float[np.ndarray, " N"], max_size_cells: float
+) -> Bool[np.ndarray, " N"]:
+    """Returns which small boxes only lie between two better ones that touch.
+
+    The cells on the border between two objects vote for a blend of both boxes, which overlaps neither enough to be
+    suppressed. A large blend lacks support, so a large box in such a place is a real object in a crowd.
+    """
+    is_bridge = np.zeros(len(boxes), np.bool_)
+    for index in np.flatnonzero(size(boxes) < max_size_cells):
+        box = boxes[index]
+        better = boxes[scores > scores[index]]
+        if len(better) < 2:
+            continue
+        covered = intersections(box[None], better)[0] / area(box)
+        pair = np.argpartition(covered, -2)[-2:]
+        is_halfway = paired_ious(box, better[pair].mean(0)) > BRIDGE_IOU
+        is_bridge[index] = is_halfway and covered[pair].sum() > BRIDGE_COVER
+    return is_bridge
 
 
 def _likeness_factors(

@@ -2,6 +2,7 @@
 
 import tracemalloc
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 import cv2
@@ -94,6 +95,18 @@ def test_touching_objects_are_told_apart_along_their_edges() -> None:
     found = predicted(objects, perfect_cells(objects, (0.5, 0.9, 0.7)))
     assert_same_objects(found, objects, 0.88)
     assert found.confidences == pytest.approx([0.9, 0.7, 0.5], abs=0.01)
+
+
+@pytest.mark.parametrize(("side", "num_boxes"), [(3, 2), (8, 3)])
+def test_a_box_between_two_that_touch_is_an_object_only_if_it_is_large(side: int, num_boxes: int) -> None:
+    y, x = np.indices((side, 2 * side), np.float32) + 0.5
+    is_between = abs(x - side) < side / 4
+    left = np.where(is_between, side / 2, x // side * side)
+    ones = np.ones_like(x)
+    distances = np.stack([x - left, y, left + side - x, side - y])
+    view = HeadView(distances, np.where(is_between, 0.6, 0.9), ones, ones)
+    settings = replace(HeadSettings().decoding, nms_iou=0.4)
+    assert len(box_decoding.decode_boxes(view, settings).boxes) == num_boxes
 
 
 def test_the_lowest_confidence_leaves_out_objects_and_changes_no_other_mask() -> None:
