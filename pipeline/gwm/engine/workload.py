@@ -1,7 +1,7 @@
 """Estimates how much work a job has left, which decides whether starting Ray is worth its time."""
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from itertools import islice
 
@@ -53,6 +53,11 @@ class Workload:
     def of_images(count: int) -> "Workload":
         """Returns a `Workload` that tells whether `count` images or frames are few enough to process without Ray."""
         return Workload(is_small=lambda: count <= FEW_PHOTOGRAPHS)
+
+    @staticmethod
+    def of_frames(count: int) -> "Workload":
+        """Returns the same for the frames of videos, which few cores process sooner without Ray, however many."""
+        return replace(Workload.of_images(count), is_small_but_for_videos=lambda: True)
 
     @staticmethod
     def left_of(job: Job[PrepareConfig] | Job[SegmentConfig], inputs: JobInputs) -> "Workload":

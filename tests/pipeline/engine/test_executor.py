@@ -419,10 +419,12 @@ def test_a_little_work_needs_no_ray_and_a_running_one_is_used(
         True,
     ]
     assert not uses_ray(Workload.of([replace(long[0], kind="frames")]), here)
+    assert not uses_ray(Workload.of_frames(5000), here)
     for name, value in (("joblib.cpu_count", 3), ("gwm.engine.workload.has_driver", True)):
         with monkeypatch.context() as other_machine:
             other_machine.setattr(name, lambda value=value: value)
             assert uses_ray(Workload.of(long), here)
+            assert uses_ray(Workload.of_frames(5000), here)
     monkeypatch.setattr("gwm.engine.run.is_running", lambda: True)
     assert uses_ray(Workload.of([photograph]), here)
     assert [uses_ray(Workload(training_workers=count), here) for count in (1, 2)] == [False, True]

@@ -71,7 +71,8 @@ def evaluate(config: EvaluateConfig) -> dict[str, Any]:
         stage = ScoreMasks(job, predictions)
     left = {(frames.sequence, frames.names[0]): frames for frames in planned}
     num_frames = sum(len(frames.names) for frames in planned)
-    workload = Workload.of_images(num_frames)
+    are_videos = all(frames.is_video for frames in planned)
+    workload = Workload.of_frames(num_frames) if are_videos else Workload.of_images(num_frames)
     with open_run(job, SharedOptions.of(config), workload) as run:
         with run.start(job, workload, unit="frames", total=num_frames) as running:
             link_scored(run.logger, job)
