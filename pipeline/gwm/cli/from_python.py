@@ -7,6 +7,7 @@ import pyarrow as pa
 
 from gwm.cli.command_line import read_command_line
 from gwm.cli.effects import warn_of_idle_options
+from gwm.cli.unfinished import wait_for_earlier_jobs
 from gwm.common.load_config import as_overrides, load_config
 from gwm.common.local_ray import local_ray_environment
 from gwm.common.torch_setup import keeping_torch_settings
@@ -22,6 +23,7 @@ def segment(images: str | Path, output: str | Path | None = None, **values: Any)
     """
     paths = {"images": images} if output is None else {"images": images, "output": output}
     config = read_command_line("segment", None, [*as_overrides(paths | values)])
+    wait_for_earlier_jobs("segment", config)
     with local_ray_environment(config.placement.address), keeping_torch_settings():
         from gwm.commands.segment import segment as run  # Ray reads the environment when it is imported
 
@@ -45,6 +47,8 @@ def _table(name: str, masks: str | Path, values: dict[str, Any]) -> pa.Table:
     from gwm.extras.export.times import arrow_table
 
     words = [*as_overrides(values | {"format": name, "masks": masks, "output": f"{name}.parquet"})]
-    table = arrow_table(with_changes(config := load_config(ExportConfig, None, words)))
+    config = load_config(ExportConfig, None, words)
+    wait_for_earlier_jobs("export", config)
+    table = arrow_table(with_changes(config))
     warn_of_idle_options(config, words, {"command": "export"})
     return table

@@ -47,6 +47,9 @@ ON_THE_HEAD = {"node:__internal_head__": 0.001}
 SECONDS_TO_STOP = 30
 """How long a stopped job may take to shut down. Ray's default of 3 s is too short for a clean shutdown."""
 SECONDS_BETWEEN_LOOKS, PENDING_S = 3.0, 30.0
+TRACKING_VARIABLE = "MLFLOW_TRACKING_URI"
+SHELL_TRACKING_VARIABLE = "GWM_SUBMITTED_TRACKING_URI"
+"""Carries the shell's MLflow server to a job, which takes it only if the cluster names none."""
 MORE_WORK = ("cutouts", "prune", "retry_quarantined", "write_files")
 """Options that request extra work but do not affect a job's name, so a running job of that name may lack them."""
 
@@ -69,10 +72,12 @@ def submit(
     config = read_command_line(command, path, words, is_here=False)
     _refuse_relative_places(config)
     variables = _experiment_variables() | _variables(env)
-    database = SQLITE.match(config.tracking.uri or variables.get("MLFLOW_TRACKING_URI", ""))
+    database = SQLITE.match(config.tracking.uri or variables.get(TRACKING_VARIABLE, ""))
     if database and not Path(database[1]).is_absolute():
         raise GwmError(f"{database[0]} would be deleted with Ray's folder: use sqlite:////ABSOLUTE/PATH.")
     client = job_client(address)
+    if not config.tracking.uri and TRACKING_VARIABLE not in variables:
+        variables |= _tracking_of_shell(config.output)
     with job_errors(str(address)):
         job_id = _start(client, command, config, variables)
         inform(
@@ -167,12 +172,16 @@ def _send(
     client: JobSubmissionClient, job_id: str, command: str, config: Any, variables: dict[str, str]
 ) -> None:
     """Uploads `gwm`, `gwm_model` and the config file to the cluster, and starts the command there."""
+    # A second node on the same disk deletes the job's folder to unpack it anew, and MLflow needs a current one.
+    entrypoint = f'cd .. && exec python -m gwm {command} --config "$OLDPWD/{command}.yaml"'
+    if SHELL_TRACKING_VARIABLE in variables:
+        chosen = f"${{{TRACKING_VARIABLE}:-${SHELL_TRACKING_VARIABLE}}}"
+        entrypoint = f'export {TRACKING_VARIABLE}="{chosen}" && {entrypoint}'
     with tempfile.TemporaryDirectory(prefix="gwm-submit-") as folder:
         Path(folder, f"{command}.yaml").write_text(as_yaml(config))
         client.submit_job(
             submission_id=job_id,
-            # A second node on the same disk deletes the job's folder to unpack it anew, and MLflow needs a current one.
-            entrypoint=f'cd .. && exec python -m gwm {command} --config "$OLDPWD/{command}.yaml"',
+            entrypoint=entrypoint,
             entrypoint_memory=DRIVER_BYTES,
             entrypoint_resources=ON_THE_HEAD,
             runtime_env={
@@ -255,6 +264,22 @@ def _experiment_variables() -> dict[str, str]:
     """Returns the environment variables that choose MLflow's experiment, as far as they are set."""
     names = (EXPERIMENT_NAME_VARIABLE, EXPERIMENT_ID_VARIABLE)
     return {name: os.environ[name] for name in names if os.environ.get(name)}
+
+
+def _tracking_of_shell(output: str) -> dict[str, str]:
+    """Returns the variable that offers this shell's MLflow server to a job, or says that the job may go untracked."""
+    uri = os.environ.get(TRACKING_VARIABLE, "")
+    is_server = uri.startswith(("http://", "https://"))
+    if is_server and uri == without_secrets(uri):
+        return {SHELL_TRACKING_VARIABLE: uri}
+    has_own_store = not uri and storage.is_local(output)
+    if uri != "none" and not has_own_store:
+        reason = "may hold a secret" if is_server else "names no MLflow server"
+        say(
+            f"gwm: this shell's {TRACKING_VARIABLE} {reason}, so the job may go untracked: set that variable on the "
+            "cluster, or give tracking.uri=."
+        )
+    return {}
 
 
 def _variables(names: Sequence[str]) -> dict[str, str]:

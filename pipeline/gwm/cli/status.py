@@ -13,11 +13,8 @@ from rich.table import Table
 
 from gwm.common.console import print_result, printable, without_secrets
 from gwm.common.errors import GwmError, parsing
-from gwm.engine.progress import PROGRESS_FILE, PROGRESS_FILES, SECONDS_BETWEEN_FILES, read_progress
+from gwm.engine.progress import PROGRESS_FILE, SILENT_AFTER_S, progress_files, read_progress
 from gwm.io import storage
-
-SILENT_AFTER_S = 6 * SECONDS_BETWEEN_FILES
-"""A running command reports more often, unless a single unit takes longer."""
 
 Line = dict[str, Any]
 
@@ -54,8 +51,7 @@ def show_outputs(urls: Sequence[str]) -> None:
 
 def _progress_files(url: str) -> list[str]:
     """Returns the names of an output's progress files. Raises GwmError if no job has started there."""
-    names = [file.rsplit("/", 1)[-1] for file in storage.list_folder(url)]
-    found = [name for name in names if PROGRESS_FILES.fullmatch(name)]
+    found = progress_files(url)
     if not found:
         shown = without_secrets(storage.absolute(url))
         raise GwmError(f"{shown} has no {PROGRESS_FILE}, so no command has started there.")

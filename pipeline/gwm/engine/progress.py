@@ -1,15 +1,20 @@
 """Publishes a job's progress and summary: progress.json and summary.json in its output, and Ray's metrics."""
 
 import json
+import os
 import re
+import socket
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
+from threading import Lock, Thread
 from types import TracebackType
 from typing import Any, Literal
 
 from gwm.common.console import Field, Progress, Rate, say_once, version
+from gwm.common.errors import GwmError
 from gwm.common.local_ray import is_running
 from gwm.engine.job import Job
 from gwm.formats import ownership
@@ -183,6 +188,8 @@ PROGRESS_FILE = "progress.json"
 PROGRESS_FILES = re.compile(r"progress(-\d+-of-\d+)?\.json")
 """Matches the names of progress files. Each job with `part=` has its own."""
 SECONDS_BETWEEN_FILES = 10.0
+SILENT_AFTER_S = 6 * SECONDS_BETWEEN_FILES
+"""A job whose progress file is older than this has ended, or cannot reach its output."""
 
 
 State = Literal["running", "finished"]
@@ -198,13 +205,19 @@ def read_progress(output: str, name: str = PROGRESS_FILE) -> dict[str, Any]:
         return {}
 
 
+def progress_files(output: str) -> list[str]:
+    """Returns the names of an output's progress files."""
+    names = (file.rsplit("/", 1)[-1] for file in storage.list_folder(output))
+    return [name for name in names if PROGRESS_FILES.fullmatch(name)]
+
+
 def units_in_all(input_units: int, num_inputs: int, inputs_in_all: int) -> int:
     """Estimates a job's total number of units of work, from the mean number per input among the inputs seen so far."""
     return round(input_units * inputs_in_all / max(1, num_inputs))
 
 
 class JobProgress(Progress):
-    """Progress that is also written into the command's output every few seconds, for `gwm status`.
+    """Progress that is also written into the command's output every few seconds, for `gwm status` and later jobs.
 
     `counted` estimates the total while the inputs are listed. A job with a `part`, such as 3/8, has its own file.
     """
@@ -227,6 +240,8 @@ class JobProgress(Progress):
         self._photographs_each = 0.0
         """The mean number of images in a unit if all remaining inputs are still images, or else 0."""
         self._metrics = JobMetrics(command)
+        self._writing = Lock()
+        self._heartbeat = Thread(target=self._keep_writing, name="gwm-heartbeat", daemon=True)
         self.is_last = True
         """Whether the output is finished when this progress ends."""
         self.frames_were_asked = False
@@ -236,6 +251,7 @@ class JobProgress(Progress):
         super().__enter__()
         self._metrics.show(progress_total=self._total)
         self._write("running")
+        self._heartbeat.start()
         return self
 
     def __exit__(
@@ -243,6 +259,7 @@ class JobProgress(Progress):
     ) -> None:
         super().__exit__(kind, error, trace)
         if kind is None:
+            self._heartbeat.join()  # or its last write could follow this one
             self._write("finished" if self.is_last else "running")
 
     def write_finished(self) -> None:
@@ -301,6 +318,13 @@ class JobProgress(Progress):
         num_done = self._totals.units["done"]
         return (self._totals.num_rows / num_done, "frames") if num_done else None
 
+    def _keep_writing(self) -> None:
+        """Renews the progress file during a long unit, so that the job is not taken for dead."""
+        while not self._is_over.wait(SECONDS_BETWEEN_FILES):
+            if time.monotonic() - self._written >= SECONDS_BETWEEN_FILES:
+                with suppress(GwmError, OSError):  # the job's own writes report a failing storage
+                    self._write("running")
+
     def _write(self, state: State) -> None:
         self._written = time.monotonic()
         values = {
@@ -311,8 +335,11 @@ class JobProgress(Progress):
             "total": self._total,
             "seconds": round(self._written - self._began, 3),
             "updated": round(time.time(), 3),
+            "host": socket.gethostname(),
+            "pid": os.getpid(),
             **self._pace(),
         }
         totals = {} if self._totals is None else self._totals.progress()
-        content = storage.encode_json(values | totals | {"shown": self._fields})
-        ownership.write_by_product(self._output, self._file, content)
+        content = storage.encode_json(values | totals | {"shown": {**self._fields}})
+        with self._writing:
+            ownership.write_by_product(self._output, self._file, content)

@@ -228,9 +228,7 @@ def _is_sampled(dataset: Dataset) -> bool:
 
 def open_training_flow(spec: str) -> FlowDataset:
     """Opens one flow dataset, or joins several that are given as a list [a,b], a glob or a parent folder."""
-    urls = [
-        *dict.fromkeys(url for place in config_paths.listed_places(spec) for url in _flow_datasets_in(place))
-    ]
+    urls = flow_dataset_urls(spec)
     flows = [open_flow_dataset(url, compact=True) for url in urls]
     if other := next((each for each in flows if each.gaps != flows[0].gaps), None):
         raise GwmError(
@@ -247,6 +245,12 @@ def open_training_flow(spec: str) -> FlowDataset:
     return FlowDataset(
         index, flows[0].gaps, flows[0].dataset, {key: each.dataset for key, each in by_prefix.items()}
     )
+
+
+def flow_dataset_urls(spec: str) -> list[str]:
+    """Returns the URLs that a path, a list [a,b], a glob or a parent folder of flow datasets stands for."""
+    urls = (url for place in config_paths.listed_places(spec) for url in _flow_datasets_in(place))
+    return [*dict.fromkeys(urls)]
 
 
 def _flow_datasets_in(place: str) -> list[str]:

@@ -172,6 +172,31 @@ def test_a_job_gets_the_variables_of_mlflows_experiment(monkeypatch: pytest.Monk
     assert "MLFLOW_TRACKING_URI" not in variables
 
 
+@pytest.mark.parametrize(
+    ("of_shell", "of_cluster", "of_job"),
+    [
+        ("http://mlflow:5000/$(x)", "", "http://mlflow:5000/$(x)"),
+        ("http://mlflow:5000", "http://theirs", "http://theirs"),
+        ("https://me:secret@mlflow", "", ""),
+        ("sqlite:///mine.db", "", ""),
+        ("", "", ""),
+    ],
+)
+def test_a_job_takes_the_shells_mlflow_server_or_is_said_to_lack_one(
+    of_shell: str, of_cluster: str, of_job: str, monkeypatch: pytest.MonkeyPatch, capfd: Any
+) -> None:
+    client = Mock(**{"list_jobs.return_value": []})
+    monkeypatch.setattr("gwm.cli.jobs.job_client", lambda _: client)
+    monkeypatch.setenv("MLFLOW_TRACKING_URI", of_shell)
+    assert cli.main(["submit", *PLACES, "--address", "http://127.0.0.1:1"]) == 0
+    job, said = client.submit_job.call_args.kwargs, capfd.readouterr().err
+    variables = {"MLFLOW_TRACKING_URI": of_cluster} | job["runtime_env"]["env_vars"]
+    script = job["entrypoint"].partition("exec python")[0] + 'printf %s "$MLFLOW_TRACKING_URI"'
+    assert subprocess.check_output(["/bin/sh", "-c", script], env=variables, text=True) == of_job
+    assert ("may go untracked" in said) == (not of_job)
+    assert "me:secret" not in f"{job}{said}"
+
+
 def test_a_name_says_what_is_computed_and_where() -> None:
     def name(*words: str) -> str:
         return job_name("prepare", load_config(PrepareConfig, None, [*PLACES[1:], *words]))
