@@ -17,6 +17,7 @@ from unittest import mock
 
 import torch
 from torch import Tensor
+from torch.nn.utils import clip_grad
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map_only
@@ -179,7 +180,16 @@ def pretended_gpu() -> Iterator[Counter[str]]:
     def autocast_on_cpu(context: torch.autocast, device_type: str, *args: Any, **kwargs: Any) -> None:
         autocast(context, on_cpu(device_type), *args, **kwargs)
 
+    grouped = clip_grad._group_tensors_by_device_and_dtype
+
+    def grouped_by_pretended_device(lists: list[list[Tensor]]) -> dict[Any, Any]:
+        """torch groups tensors in C++, which sees where they really are."""
+        return {(device_of(lists[0][0]), dtype): group for (_, dtype), group in grouped(lists).items()}
+
     with ExitStack() as stack:
+        stack.enter_context(
+            mock.patch.object(clip_grad, "_group_tensors_by_device_and_dtype", grouped_by_pretended_device)
+        )
         stack.enter_context(mock.patch.object(torch.autocast, "__init__", autocast_on_cpu))
         answers = {"is_available": True, "device_count": 1, "is_bf16_supported": True}
         answers |= {"synchronize": None, "empty_cache": None, "is_current_stream_capturing": False}

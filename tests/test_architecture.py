@@ -31,11 +31,13 @@ MAX_MODULE_LINES, MAX_MODULES_OF_A_FOLDER = 500, 12
 REVIEWED = {
     GWM / "config.py": "all options, and nothing else",
     GWM / "engine": "a job at work, from its stages to its devices",
+    GWM / "extras/adapt": "one module for each kind of input that a model adapts to, and for their plan",
     GWM / "extras/distill": "one module for each step from videos or examples to a checked detector",
     GWM / "extras/evaluate": "the steps of scoring masks and tracks; objects have a folder of their own",
     GWM / "extras/export": "one module for each family of formats",
     GWM / "formats": "one module for each thing that an output holds",
     GWM / "inputs": "one module for each way in which inputs are stored or named",
+    GWM / "masks": "the masks job, from its chunks to its files and summary",
     GWM / "training": "the training job, from its batches to its validation",
     PROJECT / "gwm_model/detector": "one module for each step from labels to objects",
     PROJECT / "gwm_model/detector/compact": "the same steps for the compact detector",

@@ -12,7 +12,7 @@ from gwm_model.networks.segmenter import Segmenter
 def with_edges(segmenter: Segmenter, frames: Tensor) -> Segmenter:
     """The segmenter, changed in place: its logits vary more, and a residual head corrects images like these frames."""
     for name, weights in segmenter.state_dict().items():
-        if name.endswith(("pixel_decoder.output.weight", "head.output.weight")):
+        if name.endswith(("pixel_decoder.output.weight", "pixel_decoder.0.weight", "head.output.weight")):
             weights.mul_(100)
     if (head := segmenter.residual_head) is not None:
         head.gate.learn(unit_patches(segmenter.features(segmenter.resize(frames))[-1]))

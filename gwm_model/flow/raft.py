@@ -56,8 +56,8 @@ class Raft:
         for part in (self.network.context_encoder, self.network.update_block, self.network.mask_predictor):
             if part is not None:
                 part.to(memory_format=torch.channels_last)
-        self.feature_encoder = self.network.feature_encoder
-        self.context_encoder = self.network.context_encoder
+        self.feature_encoder: Any = self.network.feature_encoder
+        self.context_encoder: Any = self.network.context_encoder
         if torch.device(device).type == "cpu":
             self.feature_encoder = CpuEncoder(self.feature_encoder)
             self.context_encoder = CpuEncoder(self.context_encoder)
@@ -170,6 +170,7 @@ class CpuEncoder:
 
     def __init__(self, encoder: nn.Module):
         self._encoder: Any = deepcopy(encoder)
+        block: Any
         for block in [*self._encoder.modules()]:
             match [*block.children()]:
                 case [nn.Conv2d() as convolution, nn.BatchNorm2d() as norm, *_]:

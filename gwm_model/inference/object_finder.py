@@ -226,9 +226,8 @@ class ObjectFinder(VideoPredictor):
         pictures = self.content_of(frames[len(frames) // 2]).crop_maps(frames)
         regions, features = self.regions(torch.from_numpy(pictures))
         decision = self.decide(regions, features)
-        if (
-            self.device.type != "cpu"
-        ):  # a GPU needs less time for these frames than a CPU for the digests of all
+        # A GPU needs less time for these frames than a CPU for the digests of all.
+        if self.device.type != "cpu":
             return decision
         known = {
             digest_of(picture): (regions[index], features[index]) for index, picture in enumerate(pictures)
@@ -407,7 +406,7 @@ class ObjectFinder(VideoPredictor):
     def cut(
         self, masks: Float[Tensor, "B K h w"], features: Tensor, video_ids: Tensor | None = None
     ) -> Int64[Tensor, "B K"]:
-        """Returns each region's side, 0 or 1, in a cut of the features' affinities."""
+        """Returns each region's side, 0 or 1, in the cut that suits this segmenter and the options of merging."""
         if self.segmenter.reduction is not None and self.merge.allows_patches:
             return merge_by_patches(masks, features, video_ids)
         return merge_regions(masks, features, video_ids, self.merge.method)

@@ -12,7 +12,7 @@ from typing import Any, Literal, Self
 
 import numpy as np
 import torch
-from jaxtyping import Bool, UInt8
+from jaxtyping import Bool, Float, Int64, UInt8
 from torch import Tensor
 
 from gwm_model.config import MIN_CONFIDENCE, InferencePrecision, RefineConfig
@@ -22,6 +22,7 @@ from gwm_model.detector.objects import Category
 from gwm_model.detector.settings import Calibration
 from gwm_model.flow.shots import find_shots
 from gwm_model.images import Downscaled, Image, InputSize
+from gwm_model.inference.merge import merge_regions
 from gwm_model.inference.postprocess import Prediction, postprocess
 from gwm_model.inference.video_decision import FrameFlow, VideoDecision
 from gwm_model.stills import Downscaler
@@ -157,6 +158,12 @@ class VideoPredictor(Predictor):
     def decide_by_anchors(self, anchors: UInt8[Tensor, "B 3 h w"]) -> VideoDecision:  # noqa: ARG002
         """Chooses a shot's foreground regions from sample frames at the network's input size; by default region 1."""
         return VideoDecision.second_region(self.device)
+
+    def cut(
+        self, masks: Float[Tensor, "B K h w"], features: Tensor, video_ids: Tensor | None = None
+    ) -> Int64[Tensor, "B K"]:
+        """Returns each region's side, 0 or 1, in a cut of the features' affinities."""
+        return merge_regions(masks, features, video_ids)
 
     def decide_shots(
         self, images: UInt8[Tensor, "T 3 h w"], anchor_frames: int

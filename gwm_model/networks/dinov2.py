@@ -75,7 +75,7 @@ class Attention(nn.Module):
 
     def after_projection(self, qkv: Float[Tensor, "B N D"]) -> Float[Tensor, "B N C"]:
         """Applies attention, given the tokens' concatenated queries, keys and values."""
-        queries, keys, values = qkv.unflatten(2, (3, self.num_heads, -1)).permute(2, 0, 3, 1, 4)
+        queries, keys, values = torch.unflatten(qkv, 2, (3, self.num_heads, -1)).permute(2, 0, 3, 1, 4)
         attend = _head_by_head if is_mixed() else F.scaled_dot_product_attention
         mixed: Tensor = self.proj(attend(queries, keys, values).transpose(1, 2).flatten(2))
         return mixed

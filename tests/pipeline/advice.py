@@ -22,6 +22,7 @@ PRINTED_BY: Mapping[str, tuple[str, ...]] = {
     "cli/final_summary.py prune decode.skip_noai": ("prepare", "segment"),
     "cli/final_summary.py model write_objects": ("segment",),
     "commands/prepare.py": ("prepare",),
+    "cli/jobs.py tracking.uri": (*JOBS, "train", "evaluate"),
     "commands/segment": ("segment",),
     "commands/train.py": ("train",),
     "common/": (*JOBS, "train", "evaluate"),

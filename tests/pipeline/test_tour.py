@@ -80,9 +80,9 @@ def test_a_rerun_does_nothing_again(tour: Tour) -> None:
         }
     now = tour.files()
     rewritten = ("summary.json", "progress.json", "report.html")
-    left = {
-        name: data for name, data in tour.left.items() if "/ledger/" not in name
-    }  # `gwm verify` tidies it
+    # `gwm verify` tidies the ledger, and a rewritten file gets a new receipt.
+    changing = ("/ledger/", "/.gwm_files/")
+    left = {name: data for name, data in tour.left.items() if not any(each in name for each in changing)}
     assert {
         name for name, data in left.items() if data != now[name] and not name.endswith(rewritten)
     } == set()

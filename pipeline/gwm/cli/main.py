@@ -272,7 +272,6 @@ def _run_command(name: str, words: list[str], path: str | None, print_config: bo
     from gwm.cli.effects import warn_of_idle_options
     from gwm.cli.final_summary import show_plan
     from gwm.cli.places import input_of, with_keys
-    from gwm.cli.unfinished import wait_for_earlier_jobs
 
     if print_config:
         print_result(config_yaml(CONFIGS[name], path, with_keys(name, words)))
@@ -287,6 +286,8 @@ def _run_command(name: str, words: list[str], path: str | None, print_config: bo
         keep_ray_to_this_machine(config.placement.address)
 
     def run() -> Mapping[str, Any]:
+        from gwm.cli.unfinished import wait_for_earlier_jobs  # it loads the codecs
+
         wait_for_earlier_jobs(name, config)
         summary = import_command(name)(config)
         warn_of_idle_options(config, words, summary)

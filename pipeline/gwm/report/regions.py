@@ -40,7 +40,8 @@ def _regions(sample: Sample, predictor: "VideoPredictor", config: SegmentConfig)
     import torch  # a rerun that has nothing to do needs none
 
     is_still = sample.frame_index is None
-    if sample.image is None or 0 in sample.size or not predictor.merges_regions(still=is_still):
+    was_merged = predictor.merges_regions(still=True) if is_still else predictor.needs_anchors
+    if sample.image is None or 0 in sample.size or not was_merged:
         return []
     (planes,) = sample.image.read(*predictor.inputs.for_image(*sample.size), config.decode)
     decision = None if is_still else predictor.decide_by_anchors(torch.from_numpy(planes[None]))

@@ -103,9 +103,9 @@ class SampleCache:
         disk_bytes = (self._taken_bytes() + shutil.disk_usage(self.file.name).free) // 2
         remedies = []
         if needed_bytes > self.max_bytes:
-            remedies.append(f"set cache.max_bytes={needed_bytes}")
+            remedies.append(f"give gwm train cache.max_bytes={needed_bytes}")
         if needed_bytes > disk_bytes:
-            remedies.append(f"name a local disk with {2 * needed_bytes / 1e9:.3g} GB free in cache.directory")
+            remedies.append(f"give gwm train a cache.directory with {2 * needed_bytes / 1e9:.3g} GB free")
         if not remedies:
             return ""
         num_cached = min(self.max_bytes, disk_bytes) // self._start(1)

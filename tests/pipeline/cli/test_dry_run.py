@@ -8,7 +8,7 @@ from gwm.cli.dry_run import describe
 from gwm.common.errors import GwmError
 from gwm.config import EvaluateConfig, PrepareConfig, SegmentConfig, TrainConfig
 from gwm.engine.resolve import resolve
-from gwm.formats.dataset import Dataset
+from gwm.formats.dataset import Dataset, unit_id
 from gwm.formats.manifest import ShardEntry
 
 
@@ -18,7 +18,7 @@ def flow(tmp_path: Path) -> Dataset:
     config = PrepareConfig(videos=str(tmp_path / "in"), output=str(tmp_path / "flow"))
     dataset = resolve("prepare", config, None).begin().output
     dataset.write_shard("u", pa.table({"x": [1, 2, 3]}).replace_schema_metadata({"source": "a"}))
-    dataset.quarantine(ShardEntry(unit="v", source="b"), stage="decode_clip", reason="broken")
+    dataset.quarantine(ShardEntry(unit=unit_id("v"), source="b"), stage="decode_clip", reason="broken")
     return dataset
 
 

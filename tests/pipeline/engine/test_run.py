@@ -170,5 +170,5 @@ def test_an_error_of_a_command_keeps_its_own_cause(tmp_path: Path, monkeypatch: 
         fail()
     monkeypatch.setattr(Executor, "run", fail)
     with pytest.raises(ImportError) as of_report:
-        draw.draw_samples([SimpleNamespace(name="", frame_index=None)], DecodeLimits(), None)
+        draw.draw_samples([SimpleNamespace(name="", frame_index=None, regions=())], DecodeLimits(), None)
     assert str(of_run.value.__cause__) == str(of_report.value.__cause__) == "no room"

@@ -10,7 +10,7 @@ import pytest
 
 from gwm.common.errors import GwmError, UnitError
 from gwm.engine.stage import LastStage, Stage
-from gwm.formats.dataset import Dataset
+from gwm.formats.dataset import Dataset, unit_id
 from gwm.media.frames import FrameList
 from gwm.released import planned
 from gwm.resume.units import Clip, Failure, Outcome, Unit
@@ -24,7 +24,9 @@ class Number(Unit):
 
     @staticmethod
     def of(value: int) -> "Number":
-        return Number(unit="u", source="a.mp4", keys=b"key", video_units=9, input_units=7, value=value)
+        return Number(
+            unit=unit_id("a"), source="a.mp4", keys=b"key", video_units=9, input_units=7, value=value
+        )
 
 
 class DivideNumber(Stage[Number, Number]):

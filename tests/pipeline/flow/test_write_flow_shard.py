@@ -12,7 +12,7 @@ from gwm.engine.stage import failed
 from gwm.flow.decode_clip import DecodeClip
 from gwm.flow.estimate_flow import load_estimator
 from gwm.flow.write_flow_shard import WriteFlowShard
-from gwm.formats.dataset import Dataset
+from gwm.formats.dataset import Dataset, unit_id
 from gwm.formats.flow_record import FLOW_TYPE, stored_integers
 from gwm.resume.units import Unit
 from gwm_model.images import decode_image
@@ -161,12 +161,12 @@ def test_a_failed_unit_goes_to_quarantine_and_leaves_no_shard(make_video, stages
     dataset = Dataset(url=config.output)
     with pytest.raises(UnitError, match="fell off") as caught:
         raise UnitError("the picture fell off")
-    failure = failed(Unit(unit="u1", source="a.mp4"), "estimate_flow", caught.value)
+    failure = failed(Unit(unit=unit_id("a"), source="a.mp4"), "estimate_flow", caught.value)
     (outcome,) = stages.pass_on(config, WriteFlowShard, planned=[failure])
     assert (outcome.status, outcome.num_units) == ("quarantined", 1)
     assert outcome.reason == "the picture fell off"
     (record,) = dataset.quarantined()
-    assert (record["unit"], record["source"], record["stage"]) == ("u1", "a.mp4", "estimate_flow")
+    assert (record["unit"], record["source"], record["stage"]) == (unit_id("a"), "a.mp4", "estimate_flow")
     assert record["reason"] == "the picture fell off"
     assert "UnitError" in record["traceback"]
     assert list(dataset.shards()) == []

@@ -88,7 +88,8 @@ def test_quarantine_remembers_why_and_is_forgotten_on_request(place: str) -> Non
     """Without what a URL holds of secrets. What is there by no fault of its own is tried again without being told."""
     dataset, failure = opened(place), {"stage": "decode_clip", "attempts": 2}
     url = "https://user:secret@host/a?key=secret"
-    for unit, error in (("u1", "UnitError"), ("u2", "AcceleratorError")):
+    first, second = sorted(map(unit_id, "ab"))
+    for unit, error in ((first, "UnitError"), (second, "AcceleratorError")):
         entry = ShardEntry(unit=unit, source="a.mp4", keys=input_key(unit, 1))
         dataset.quarantine(entry, **failure, reason=f"cannot reach {url}", traceback=f"{error}: {url}")
     record, _ = dataset.quarantined()
@@ -96,7 +97,10 @@ def test_quarantine_remembers_why_and_is_forgotten_on_request(place: str) -> Non
     assert record["reason"] == "cannot reach https://host/a"
     assert "secret" not in str(record)
     known = dataset.take_up()
-    assert [dataset.is_quarantined(unit) for unit in ("u1", "u2")] == [known.knows("u1"), known.knows("u2")]
-    assert [known.knows("u1"), known.knows("u2")] == [True, False]
-    assert not dataset.take_up(retry=True).knows("u1")
+    assert [dataset.is_quarantined(unit) for unit in (first, second)] == [
+        known.knows(first),
+        known.knows(second),
+    ]
+    assert [known.knows(first), known.knows(second)] == [True, False]
+    assert not dataset.take_up(retry=True).knows(first)
     assert dataset.quarantined() == []

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from gwm.config import DecodeLimits
-from gwm.formats.dataset import Dataset
+from gwm.formats.dataset import Dataset, unit_id
 from gwm.formats.manifest import ShardEntry
 from gwm.formats.masks import Inputs, MaskRow, encode_mask, mask_table
 from gwm.report.draw import DrawSample
@@ -103,9 +103,10 @@ def test_flow_is_shown_where_there_is_one(masks: Any, stages: Any, tmp_path: Pat
 
 def test_what_has_no_mask_is_listed_with_the_reason(masks: Any) -> None:
     dataset = Dataset(url=masks.output)
-    entry = ShardEntry(unit="u", source="x.mp4")
+    whole, damaged = sorted(map(unit_id, "uv"))
+    entry = ShardEntry(unit=whole, source="x.mp4")
     dataset.quarantine(entry, stage="plan_chunks", reason="it has no frame")
-    Path(dataset.quarantine_url("v")).write_text("[]")
+    Path(dataset.quarantine_url(damaged)).write_text("[]")
     first, second = quarantined_units(dataset)
     assert (first.source, first.stage, first.reason) == ("x.mp4", "plan_chunks", "it has no frame")
     assert "damaged" in second.reason

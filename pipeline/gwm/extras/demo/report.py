@@ -24,8 +24,8 @@ RECORDING = "recording"
 NUM_SAMPLES = 24
 Summaries = Mapping[str, Mapping[str, Any]]
 """The summary of each command that ran."""
-Below = Callable[[str], str]
-"""The path of a name below the demo's output."""
+Below = Callable[..., str]
+"""The path of a name below the demo's output, or without a name that of the output."""
 
 
 def held_out_blocks(model: str, training: Mapping[str, Any]) -> list[Block]:

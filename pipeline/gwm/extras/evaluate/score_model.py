@@ -25,7 +25,6 @@ from gwm.media.images import Mask
 from gwm.report.page import Sample
 from gwm_model.detector.interface import ModelOutput
 from gwm_model.inference.merge import bipartitions
-from gwm_model.inference.object_finder import ObjectFinder
 from gwm_model.inference.postprocess import NetworkOutput, Prediction, postprocess
 from gwm_model.inference.predictor import Predictor, VideoPredictor
 from gwm_model.inference.video_decision import VideoDecision
@@ -85,7 +84,7 @@ class ScoreModel(ScoreSequence):
         if not isinstance(output, NetworkOutput) or output.features is None:
             return torch.arange(2)
         features = output.features[None].cpu()
-        return cast("ObjectFinder", self._predictor).cut(output.regions[None], features)[0]
+        return cast("VideoPredictor", self._predictor).cut(output.regions[None], features)[0]
 
 
 class ScoredFrame(NamedTuple):
@@ -212,9 +211,8 @@ def _best(regions: Float[Tensor, "K H W"], truth: Mask, sides: Int64[Tensor, "S 
     pixels = regions.flatten(1)
     best = 0.0
     for some in torch.split(sides, SIDES_AT_ONCE):
-        for probability in (
-            (some.to(pixels.dtype) @ pixels).cpu().numpy()
-        ):  # NumPy counts far faster than torch
+        probabilities = (some.to(pixels.dtype) @ pixels).cpu().numpy()  # NumPy counts far faster than torch
+        for probability in probabilities:
             best = max(best, jaccard(probability.reshape(truth.shape) > 0.5, truth, both_empty=0.0))
     return best
 

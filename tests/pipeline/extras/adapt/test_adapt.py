@@ -141,16 +141,20 @@ def config(tiny_model: str, tmp_path: Path) -> AdaptConfig:
     )
 
 
+def files_in(folder: Path) -> dict[str, bytes]:
+    return {str(file.relative_to(folder)): file.read_bytes() for file in folder.rglob("*") if file.is_file()}
+
+
 def test_a_model_learns_from_a_video_and_stays_as_it_is_then(config: AdaptConfig, without_ray: None) -> None:
     summary = adapt(config)
     unexplained = summary["measured"]["unexplained_flow"]
     assert unexplained["after"] < unexplained["before"]
-    files = {path.name: path.read_bytes() for path in Path(config.output).iterdir()}
+    files = files_in(Path(config.output))
     assert files.keys() >= {"segmenter.json", "segmenter.safetensors", "report.html"}
-    assert "work" not in files
+    assert not Path(config.output, "work").exists()
     assert files["report.html"].count(b'src="data:image/jpeg') == 4 * 3  # image, before, after
     assert adapt(config)["units"] == {"done": 0, "skipped": 1, "quarantined": 0}
-    assert {path.name: path.read_bytes() for path in Path(config.output).iterdir()} == files
+    assert files_in(Path(config.output)) == files
 
 
 @pytest.mark.slow

@@ -22,6 +22,7 @@ import gwm
 from gwm.cli.main import main
 from gwm.common.errors import UnitError
 from gwm.extras.render.cutouts import cutout_file
+from gwm.formats.ownership.seals import sealed
 from gwm.media.images import read_jpeg
 from gwm.media.pictures import text_chunk, with_chunks
 from gwm_model.decoding import decode_file, decode_original
@@ -167,8 +168,9 @@ def test_command_exports_and_python_keep_the_same(tiny_model: str, without_ray: 
     for output in ("cutouts", "coco.json"):
         assert main(["export", str(tmp_path / "out"), str(tmp_path / output)]) == 0
     find = gwm.load(tiny_model)
-    expected = (tmp_path / "out/cutouts/a.png").read_bytes()
-    assert expected == (tmp_path / "cutouts/a.png").read_bytes() == find(photo).cutout_png()
+    expected = (tmp_path / "cutouts/a.png").read_bytes()
+    assert find(photo).cutout_png() == expected
+    assert (tmp_path / "out/cutouts/a.png").read_bytes() == sealed(expected, "cutouts/a.png")
     for given, suffix in ((photo, "png"), (PIL.Image.open(photo), "webp")):
         find(given).cutout().save(tmp_path / f"saved.{suffix}")
         saved = PIL.Image.open(tmp_path / f"saved.{suffix}")

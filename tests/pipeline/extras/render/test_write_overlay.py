@@ -83,7 +83,12 @@ def test_a_film_stands_upright_and_keeps_its_shape_and_its_sound(
     with av.open(f"{config.output}/clip.mp4") as film:
         assert film.streams.video[0].sample_aspect_ratio == Fraction(aspect)
         assert [stream.codec_context.name for stream in film.streams.audio] == ["aac"]
-    assert {path.name for path in Path(config.output).iterdir()} == {"clip.mp4", "dataset.json", "shards"}
+    assert {path.name for path in Path(config.output).iterdir()} == {
+        ".gwm_files",
+        "clip.mp4",
+        "dataset.json",
+        "shards",
+    }
 
 
 def test_a_folder_of_frames_is_a_film_too_without_the_frames_that_cannot_be_read(

@@ -17,6 +17,7 @@ from gwm.extras.recordings.students.records import read_segment_record
 from gwm.formats import ownership
 from gwm.formats.dataset import unit_id
 from gwm.formats.side_files import StudentRecord
+from gwm.io import storage
 from gwm.media.frames import FrameList
 from gwm.resume.units import InputVideo, Timed
 from gwm_model.extras.cameras.views import Thumbnail
