@@ -168,7 +168,7 @@ class CpuEncoder:
     precision on dark frames.
     """
 
-    def __init__(self, encoder: nn.Module):
+    def __init__(self, encoder: Any):
         self._encoder: Any = deepcopy(encoder)
         block: Any
         for block in [*self._encoder.modules()]:
