@@ -16,7 +16,7 @@ from gwm.extras.demo.scenes import render_scene, write_video
 from gwm.formats.comparison import read_comparison
 from gwm.report.training import no_gain_warning
 from gwm.training.validation import summarised
-from gwm_model import ObjectFinder, load_object_finder, load_segmenter, read_image
+from gwm_model import ObjectFinder, load_object_finder, load_segmenter, read_image, save_segmenter
 from gwm_model.config import SegmenterConfig
 from gwm_model.networks.segmenter import build_segmenter
 
@@ -91,9 +91,13 @@ def test_one_training_learns_fixed_and_moving_cameras_and_forgets_no_photograph(
 
 
 def test_masks_that_disagree_with_the_motion_are_reported_everywhere(run: Run, tiny_model: str) -> None:
-    """An untrained U-Net stands for a training that has failed. The video's name must stay text."""
+    """A U-Net whose regions ignore the image stands for a failed training. The video's name must stay text."""
+    blind = load_segmenter(tiny_model)
+    blind.state_dict()["head.output.weight"].zero_()  # random weights can happen to find the white discs
+    blind.state_dict()["head.output.bias"][0] = 5
+    save_segmenter(blind, "blind")
     write_video("videos/<hall>.mp4", fixed_camera()[0])
-    learned = run("adapt", "videos", "model", f"model={tiny_model}", "estimator=dis", "num_steps=1")
+    learned = run("adapt", "videos", "model", "model=blind", "estimator=dis", "num_steps=1")
     segmented = run("segment", "videos", "masks", "model=model", "write_files=false", "refine.method=none")
     for summary, output in ((learned, "model"), (segmented, "masks")):
         assert summary["motion_agreement"] < 0.2
