@@ -188,7 +188,9 @@ PROGRESS_FILE = "progress.json"
 PROGRESS_FILES = re.compile(r"progress(-\d+-of-\d+)?\.json")
 """Matches the names of progress files. Each job with `part=` has its own."""
 SECONDS_BETWEEN_FILES = 10.0
-SILENT_AFTER_S = 6 * SECONDS_BETWEEN_FILES
+HEARTBEAT_S = 10.0
+"""How often a job that has reported nothing, as during a long unit, renews its progress file."""
+SILENT_AFTER_S = 6 * HEARTBEAT_S
 """A job whose progress file is older than this has ended, or cannot reach its output."""
 
 
@@ -320,8 +322,8 @@ class JobProgress(Progress):
 
     def _keep_writing(self) -> None:
         """Renews the progress file during a long unit, so that the job is not taken for dead."""
-        while not self._is_over.wait(SECONDS_BETWEEN_FILES):
-            if time.monotonic() - self._written >= SECONDS_BETWEEN_FILES:
+        while not self._is_over.wait(HEARTBEAT_S):
+            if time.monotonic() - self._written >= HEARTBEAT_S:
                 with suppress(GwmError, OSError):  # the job's own writes report a failing storage
                     self._write("running")
 

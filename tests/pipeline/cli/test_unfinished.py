@@ -122,7 +122,7 @@ def test_a_job_shows_that_it_lives_during_a_long_unit(
         while progress.read_progress(str(tmp_path))["updated"] == after:
             time.sleep(0.01)
 
-    monkeypatch.setattr(progress, "SECONDS_BETWEEN_FILES", 0.01)
+    monkeypatch.setattr(progress, "HEARTBEAT_S", 0.01)
     with ThreadPoolExecutor(1) as thread, progress.JobProgress("prepare", str(tmp_path), unit="clips"):
         thread.submit(next_report, progress.read_progress(str(tmp_path))["updated"]).result(60)
     assert progress.read_progress(str(tmp_path))["state"] == "finished"

@@ -31,6 +31,7 @@ def listed(name: str) -> Input:
 def output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     """A flow dataset of three videos, of which nothing is done; progress is written at every step."""
     monkeypatch.setattr(job_progress, "SECONDS_BETWEEN_FILES", 0.0)
+    monkeypatch.setattr(job_progress, "HEARTBEAT_S", 3600.0)  # it would overwrite what a test has written
     (tmp_path / "videos").mkdir()
     for name in "abc":
         (tmp_path / "videos" / f"{name}.mp4").write_bytes(b"video")

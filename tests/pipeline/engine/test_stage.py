@@ -99,7 +99,7 @@ def test_a_list_stays_together():
     assert [number.seconds.keys() for number in first] == [{"count_down"}, set()]  # its time counts once
     first, failure = CountDown()(Number.of(3))
     assert [number.value for number in first] == [3, 2, 1]
-    assert (failure.reason, failure.unit.unit) == ("it is odd", "u")
+    assert (failure.reason, failure.unit.unit) == ("it is odd", unit_id("a"))
 
 
 def test_the_last_stage_writes_down_why_units_fail(tmp_path):
