@@ -15,6 +15,9 @@ MIN_VARIANCE = 1e-6
 """Keeps constant channels, as of blank frames, from being divided by zero."""
 FEATURE_DROPOUT = 0.15
 """The share of the components that a training frame lacks, so that the head cannot memorise the flow's mistakes."""
+FRAME_OFFSET = 0.4
+"""The deviation of a random vector that is added to all patches of a training frame. It makes it harder for the head
+to recognise a video by its mean features, and to learn that its water moves with the object."""
 EMBEDDING_CHANNELS = 8
 """The length of the embeddings of pixels and of masks."""
 UPSAMPLING = 2
@@ -81,7 +84,10 @@ class ReducedMaskFormerHead(nn.Module):
 
     def forward(self, features: list[Tensor], images: object = None) -> Float[Tensor, "B K h w"]:  # noqa: ARG002
         """Returns mask logits at twice the resolution of the shallowest map."""
-        patches = self.patches(self.reduction(features))
+        components = self.reduction(features)
+        if self.training:
+            components = components + FRAME_OFFSET * torch.randn_like(components[:, :, :1, :1])
+        patches = self.patches(components)
         pixels = self.pixel_decoder(patches)
         queries = self.query_decoder.queries + DECODED_SHARE * self.query_decoder(
             F.avg_pool2d(patches, 2, ceil_mode=True)
