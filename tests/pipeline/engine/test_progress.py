@@ -1,9 +1,9 @@
 """How far a job is, in its output and on the screen."""
 
 import json
-import time
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -31,7 +31,7 @@ def listed(name: str) -> Input:
 def output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     """A flow dataset of three videos, of which nothing is done; progress is written at every step."""
     monkeypatch.setattr(job_progress, "SECONDS_BETWEEN_FILES", 0.0)
-    monkeypatch.setattr(job_progress, "HEARTBEAT_S", 3600.0)  # it would overwrite what a test has written
+    monkeypatch.setattr(job_progress, "HEARTBEAT_S", 3600.0)  # or it would write at any moment
     (tmp_path / "videos").mkdir()
     for name in "abc":
         (tmp_path / "videos" / f"{name}.mp4").write_bytes(b"video")
@@ -57,9 +57,9 @@ def test_status_says_what_the_command_wrote(output: str) -> None:
         line = job_status(output, "progress.json")
         assert line["total"] == 12  # 4 units of 1 input of 3
         assert (line["state"], line["done"], line["quarantined"]) == ("running", 3, 1)
-        path = Path(output, "progress.json")
-        path.write_text(json.dumps(json.loads(path.read_text()) | {"updated": time.time() - 600}))
-        assert job_status(output, "progress.json")["state"] == "silent for 600 s"
+        updated = json.loads(Path(output, "progress.json").read_text())["updated"]
+        with patch("gwm.cli.status.time", Mock(time=lambda: updated + 600)):
+            assert job_status(output, "progress.json")["state"] == "silent for 600 s"
     assert job_status(output, "progress.json")["state"] == "finished"
 
 
