@@ -82,10 +82,20 @@ def _loaded(name: RaftName, weights: str) -> nn.Module:
 
 def downloaded_checkpoint(name: RaftName, weights: str) -> Path | None:
     """Downloads named or remote weights unless cached; returns their path, or None for a local file. Raises OSError."""
-    weights = (os.environ.get(RAFT_VARIABLE) if weights == "pretrained" else None) or weights
+    weights = _with_variable(weights)
     if url := _published_url(name, weights):
         return _downloaded(url)
     return fetched(weights) if weights.startswith(REMOTE) else None
+
+
+def named_checkpoint(weights: str) -> Path | None:
+    """Returns the local file that `weights`, or in its place GWM_RAFT_WEIGHTS, names; None if there is none."""
+    path = Path(_with_variable(weights)).expanduser()
+    return path if path.is_file() else None
+
+
+def _with_variable(weights: str) -> str:
+    return (os.environ.get(RAFT_VARIABLE) if weights == "pretrained" else None) or weights
 
 
 def _published_url(name: RaftName, weights: str) -> str | None:

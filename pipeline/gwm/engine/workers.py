@@ -171,7 +171,14 @@ def actor_pool(place: StagePlacement, *, is_shared: bool = True) -> dict[str, An
         num_actors, num_cpus = _filled(place)
     resources = {"num_cpus": num_cpus} | ({"num_gpus": place.num_gpus} if place.num_gpus else {})
     may_grow = place.num_actors is None and not local_ray.is_own
-    compute = ActorPoolStrategy(min_size=num_actors, max_size=None if may_grow else num_actors)
+    # Ray would queue a second unit at the worker on whose machine it was decoded, while another machine has none. Only
+    # a GPU finishes its units so fast that such a queue pays.
+    is_on_cpu_cluster = not place.num_gpus and not local_ray.is_own
+    compute = ActorPoolStrategy(
+        min_size=num_actors,
+        max_size=None if may_grow else num_actors,
+        max_tasks_in_flight_per_actor=1 if is_on_cpu_cluster else None,
+    )
     return {"compute": compute, **resources, **actor_options()}
 
 

@@ -1,5 +1,6 @@
 """The stage that runs the flow estimator: it computes the optical flow from a clip's frames to their neighbours."""
 
+import hashlib
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import cast, get_args
@@ -55,15 +56,21 @@ def open_flow_source(config: PrepareConfig, device: str) -> FlowEstimator | Flow
 
 
 def with_shared_weights(job: Job[PrepareConfig]) -> Job[PrepareConfig]:
-    """Copies downloaded RAFT weights into the job's output, so that a cluster's machines need not fetch them."""
-    from gwm_model.flow.raft_weights import RaftName, downloaded_checkpoint
+    """Copies RAFT's weights from this machine into the job's output, so that a cluster's other machines need none."""
+    from gwm_model.flow.raft_weights import RaftName, downloaded_checkpoint, named_checkpoint
 
     config = job.config.estimate_flow
-    is_raft = config.has_network and config.estimator in get_args(RaftName)
-    if not is_raft or not (file := downloaded_checkpoint(cast("RaftName", config.estimator), config.weights)):
+    if not config.has_network or config.estimator not in get_args(RaftName):
         return job
-    if not storage.exists(copy := storage.join(job.output.url, "models", file.name)):
-        ownership.write_file(job.output.url, f"models/{file.name}", file.read_bytes())
+    downloaded = downloaded_checkpoint(cast("RaftName", config.estimator), config.weights)
+    file = downloaded or named_checkpoint(config.weights)
+    if file is None:  # they are in a bucket
+        return job
+    content = file.read_bytes()
+    # A user's file may have other weights under the same name in the next run.
+    name = file.name if downloaded else f"{hashlib.sha256(content).hexdigest()[:16]}{file.suffix}"
+    if not storage.exists(copy := storage.join(job.output.url, "models", name)):
+        ownership.write_file(job.output.url, f"models/{name}", content)
     return replace(job, config=replace(job.config, estimate_flow=replace(config, weights=copy)))
 
 
