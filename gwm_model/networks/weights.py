@@ -8,11 +8,15 @@ import sys
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from contextvars import ContextVar
 from http.client import HTTPException
 from pathlib import Path
 from pickle import UnpicklingError
+from queue import Empty, SimpleQueue
+from threading import Thread
 from urllib.error import HTTPError, URLError
 from urllib.parse import urlsplit
+from urllib.request import urlopen
 
 import torch
 from safetensors import SafetensorError
@@ -25,6 +29,9 @@ REMOTE = ("http://", "https://")
 RETRY_WAITS_S = (1.0, 3.0, 10.0, 30.0)
 MAX_SILENCE_S = 20.0
 """An attempt to download a file fails if the server sends nothing for this long."""
+IMPATIENT_SILENCE_S = 5.0
+"""The same for a caller that can do without the file."""
+_is_impatient = ContextVar("is_impatient", default=False)
 LOGGER = logging.getLogger("gwm.downloads")
 PICKLED = "holds pickled objects other than tensors, which are never loaded"
 PROBLEMS: Mapping[type[Exception], str] = {
@@ -55,12 +62,14 @@ def download(url: str, path: Path, hash_prefix: str | None = None) -> Path:
     A busy or silent server and a broken connection are tried again.
     """
     path.parent.mkdir(parents=True, exist_ok=True)
-    waits_s = iter(RETRY_WAITS_S)
+    waits_s = iter(() if _is_impatient.get() else RETRY_WAITS_S)
     address = urlsplit(url)  # its other parts may hold secrets
     while not path.exists():
         LOGGER.warning("gwm: downloading %s from %s.", Path(address.path).name, address.hostname)
         try:
             with limited_silence():
+                if _is_impatient.get():
+                    _check_answers(url)
                 torch.hub.download_url_to_file(url, str(path), hash_prefix, progress=sys.stderr.isatty())
         except (OSError, HTTPException, RuntimeError) as error:  # the last for a wrong hash
             if not _may_pass(error) or (wait_s := next(waits_s, None)) is None:
@@ -71,10 +80,41 @@ def download(url: str, path: Path, hash_prefix: str | None = None) -> Path:
 
 
 @contextmanager
+def impatient_downloads() -> Iterator[None]:
+    """Makes `download` give up within seconds, and after its first attempt."""
+    token = _is_impatient.set(True)
+    try:
+        yield
+    finally:
+        _is_impatient.reset(token)
+
+
+def _check_answers(url: str) -> None:
+    """Raises OSError unless a server answers soon. A socket's timeout holds anew for each of a host's addresses."""
+    outcome = SimpleQueue[Exception | None]()
+
+    def ask() -> None:
+        try:
+            urlopen(url).close()  # noqa: S310  only http and https get here
+        except Exception as error:
+            outcome.put(error)
+        else:
+            outcome.put(None)
+
+    Thread(target=ask, daemon=True).start()
+    try:
+        failure = outcome.get(timeout=IMPATIENT_SILENCE_S)
+    except Empty:
+        raise TimeoutError("the server does not answer") from None
+    if failure is not None:
+        raise failure
+
+
+@contextmanager
 def limited_silence() -> Iterator[None]:
     """Gives new sockets a timeout. torch.hub takes none, and would wait for a silent server for ever."""
     previous_s = socket.getdefaulttimeout()
-    socket.setdefaulttimeout(previous_s or MAX_SILENCE_S)
+    socket.setdefaulttimeout(previous_s or (IMPATIENT_SILENCE_S if _is_impatient.get() else MAX_SILENCE_S))
     try:
         yield
     finally:

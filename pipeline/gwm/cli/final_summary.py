@@ -83,6 +83,8 @@ def next_step(summary: Summary, source: str, output: str) -> str:
     if look_at:  # cut-outs, or a single video
         return f"open {storage.join(output, storage.relative(look_at, output))}"
     report = storage.join(output, NAME)
+    if "mlflow" in summary:
+        return f"open {report}, and see the runs in MLflow with: {summary['mlflow']}"
     return f"open {report if storage.exists(report) else output}"
 
 

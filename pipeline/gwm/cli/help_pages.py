@@ -250,13 +250,16 @@ Common options:
 """
 
 DEMO = """
-Runs the whole pipeline on rendered videos, and scores it on a new scene.
+Runs the whole pipeline on rendered videos, and scores it on new scenes.
 
+  gwm demo --paper
+  gwm demo --paper --videos holiday.mp4 --output holiday
   gwm demo
-  gwm demo --videos holiday.mp4 --output holiday
 
-It takes some minutes and needs no GPU. It downloads DINOv2 for the default
-model; without a network, it says so and trains a small U-Net.
+With --paper, it starts Ray for the paper's method: RAFT's flow, two DDP workers
+and DINO merging. Without, it trains the default model, and also finds objects
+and tracks. Both take some minutes and need no GPU. If weights cannot be
+downloaded, they say so and take a weaker network.
 """
 
 VERIFY = """

@@ -19,6 +19,9 @@ from gwm.formats.dataset import MADE_BY, kind_of
 from gwm.formats.flow_reader import flow_dataset_urls
 from gwm.tracking.registered_model import is_named, is_unfinished
 
+ProgressFiles = dict[str, dict[str, Any]]
+"""The contents of an output's progress files, by their names."""
+
 SECONDS_BETWEEN_LOOKS = 3.0
 RESUMING = ("train", "segment", "adapt", "distill")
 """A rerun of these commands keeps the flow and the model that it began with, so only their first run waits."""
@@ -31,8 +34,8 @@ def wait_for_earlier_jobs(command: str, config: Any) -> None:
         if command not in RESUMING or kind_of(config.output) is None:
             inputs = _outputs_read(config)
     for url, kind in inputs.items():
-        _wait_for(url)
-        if kind != "model" and not _is_finished(url):  # whoever opens a model says which checkpoint it takes
+        progress = _wait_for(url)
+        if kind != "model" and not _is_finished(progress):  # whoever opens a model names its checkpoint
             say(
                 f"gwm: warning: {url} is incomplete, because its job was interrupted or lacks a part. Only what exists "
                 f"is used: to complete it, run the same {MADE_BY[kind][1]} command again."
@@ -52,27 +55,30 @@ def _outputs_read(config: Any) -> dict[str, str]:
     return outputs
 
 
-def _wait_for(url: str) -> None:
-    """Returns once no job writes into an output."""
-    running = _running_jobs(url)
+def _wait_for(url: str) -> ProgressFiles:
+    """Returns an output's progress files once no job writes into it."""
+    progress = _progress_by_file(url)
+    running = _running_jobs(progress)
     if running:
         say(f"gwm: waiting for the gwm {running[0]['command']} that still writes {url}.")
     changed_s = time.monotonic()
     # The time in a progress file may lie in this machine's future, so a file that stays the same is also a dead job's.
     while running and time.monotonic() - changed_s < SILENT_AFTER_S:
         time.sleep(SECONDS_BETWEEN_LOOKS)
-        latest = _running_jobs(url)
+        progress = _progress_by_file(url)
+        latest = _running_jobs(progress)
         if latest != running:
             changed_s = time.monotonic()
         running = latest
+    return progress
 
 
-def _running_jobs(url: str) -> list[dict[str, Any]]:
+def _running_jobs(progress: ProgressFiles) -> list[dict[str, Any]]:
     """Returns the progress of the jobs that seem to write into an output now."""
-    return [progress for progress in _progress_by_file(url).values() if _seems_alive(progress)]
+    return [each for each in progress.values() if _seems_alive(each)]
 
 
-def _progress_by_file(url: str) -> dict[str, dict[str, Any]]:
+def _progress_by_file(url: str) -> ProgressFiles:
     """Reads an output's progress files, except those that are damaged or not gwm's."""
     found = {name: read_progress(url, name) for name in progress_files(url)}
     return {
@@ -101,9 +107,8 @@ def _process_exists(pid: int) -> bool:
     return True
 
 
-def _is_finished(url: str) -> bool:
+def _is_finished(progress: ProgressFiles) -> bool:
     """Whether the latest job of an output has finished, with all of its parts if it was split."""
-    progress = _progress_by_file(url)
     if not progress:
         return True
     latest = max(progress, key=lambda name: progress[name]["updated"])

@@ -9,8 +9,9 @@ from gwm.common.console import say
 from gwm.common.errors import GwmError
 from gwm.config import TrainConfig
 from gwm.engine.bottleneck import of_training
+from gwm.engine.job_run import engine_of
 from gwm.engine.progress import read_progress, write_summary
-from gwm.engine.run import Run, SharedOptions, open_run
+from gwm.engine.run import Run, SharedOptions, open_run, uses_ray
 from gwm.engine.workload import Workload
 from gwm.extras.evaluate.validation_images import ValidationImages
 from gwm.formats import layouts, ownership
@@ -60,7 +61,8 @@ def train(config: TrainConfig) -> dict[str, Any]:
         if images:
             with open_run(job, SharedOptions.of(config), Workload(is_small=lambda: True)) as run:
                 scores, samples = validation_scores(run, images, model)
-        others = {"instance_head": model.finds_instances, **stored, **scores}
+        workers: dict[str, Any] = {key: earlier[key] for key in ("engine", "num_workers") if key in earlier}
+        others = {"instance_head": model.finds_instances, **stored, **scores, **workers}
         warnings += [NO_OBJECTS] * (NO_OBJECTS in str(earlier.get("warning")))
         state = replace(published_state(job.output.url), fallbacks=earlier.get("fallbacks", []))
         return summarise(training, state, 0.0, others, samples, warnings)
@@ -73,7 +75,9 @@ def train(config: TrainConfig) -> dict[str, Any]:
         scores, samples = validation_scores(run, images, model) if images else ({}, [])
         busy = of_training(state.history, on_gpu=bool(job.config.placement.train_worker.num_gpus))
         run.logger.log_bottleneck(busy)
-        others = {"instance_head": model.finds_instances, **stored, **scores, **busy}
+        engine = engine_of("train", on_ray=uses_ray(training.workload, run.options.cluster))
+        workers = {"engine": engine, "num_workers": job.config.num_workers}
+        others = {"instance_head": model.finds_instances, **stored, **scores, **workers, **busy}
         warnings += [NO_OBJECTS] * (training.trains_instances and not model.finds_instances)
         return summarise(training, state, time.monotonic() - began, others, samples, warnings)
 

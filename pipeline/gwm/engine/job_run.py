@@ -32,6 +32,13 @@ NO_TOTALS = dict.fromkeys(
 """Totals of zero are sent too, or MLflow would go on showing those of an earlier run."""
 
 
+def engine_of(command: str, *, on_ray: bool) -> str:
+    """Returns what a command's job runs on: `Ray Data`, `Ray Train` or `one process`."""
+    if not on_ray:
+        return "one process"
+    return "Ray Train" if command == "train" else "Ray Data"
+
+
 @dataclass(slots=True, kw_only=True)
 class JobRun:
     """A running job with its executor, logger, progress and totals, as `gwm.engine.run.Run.start` yields it."""
@@ -50,6 +57,11 @@ class JobRun:
     """Whether this job makes the command's output. Only this job's totals and datasets are logged to MLflow."""
     _stage_seconds: Counter[str] = field(default_factory=Counter)
     """The seconds by stage spent within `units`. Unlike `totals`, it excludes the steps that follow."""
+
+    @property
+    def engine(self) -> str:
+        """What the job runs on, as its summary and its MLflow run name it."""
+        return engine_of(self.job.command, on_ray=self.executor.on_ray)
 
     def units(
         self,
@@ -130,4 +142,5 @@ class JobRun:
         busy = of_stages(self._stage_seconds, network, self.clocks, on_gpu=bool(place.num_gpus))
         if self.is_main:
             self.logger.log_bottleneck(busy)
-        return write_summary(self.job, counts=counts or self.totals.units, seconds=seconds, **values, **busy)
+        counts = counts or self.totals.units
+        return write_summary(self.job, counts=counts, seconds=seconds, engine=self.engine, **values, **busy)

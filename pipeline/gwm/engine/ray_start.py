@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import joblib
 import ray
 from ray.data import DataContext
 from ray.exceptions import RayError
@@ -71,6 +72,19 @@ def using_ray(at: ClusterPlacement) -> Iterator[None]:
                 logger.propagate = propagate
                 for handler in handlers:
                     logger.addHandler(handler)
+
+
+@contextlib.contextmanager
+def own_ray() -> Iterator[None]:
+    """Keeps a local Ray running, so that even small jobs use it, and then ends it. A running one is used and kept."""
+    was_running = ray.is_initialized()
+    try:
+        connect(ClusterPlacement())
+        yield
+    finally:
+        if not was_running:
+            ray.shutdown()
+            local_ray.is_own = False
 
 
 def start_ray(at: ClusterPlacement) -> None:
@@ -168,8 +182,9 @@ def _start_local() -> None:
         lambda record: not isinstance(record.msg, OverflowError)
     )
     try:
-        # Ray would also count the GPUs that torch cannot use.
-        _init(address="local", num_gpus=usable_gpus(), **NO_DASHBOARD, **_short_folder())
+        # Ray would also count the cores that this process may not run on, and the GPUs that torch cannot use.
+        resources = {"num_cpus": joblib.cpu_count(), "num_gpus": usable_gpus()}
+        _init(address="local", **resources, **NO_DASHBOARD, **_short_folder())
     except Exception as error:
         if "AF_UNIX" in str(error):
             raise GwmError(

@@ -132,14 +132,12 @@ class Run:
         executor, logger = self.executor(workload, job), self.logger
         progress = JobProgress(job.command, shown_in or job.output.url, unit=unit, total=total, part=job.part)
         progress.is_last, progress.frames_were_asked = is_last, self.options.frames is True
+        is_main = job.command == self.job.command
+        running = JobRun(job=job, logger=logger, progress=progress, executor=executor, is_main=is_main)
+        if is_main:
+            logger.set_tags({"gwm.engine": running.engine})
         with progress:
-            yield JobRun(
-                job=job,
-                logger=logger,
-                progress=progress,
-                executor=executor,
-                is_main=job.command == self.job.command,
-            )
+            yield running
 
     def executor(self, workload: Workload, job: Job[Any] | None = None) -> Executor:
         """Returns the executor for a job's workload, by default the main job's. Starts Ray if the work needs it."""

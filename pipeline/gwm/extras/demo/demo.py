@@ -21,6 +21,8 @@ from gwm.common.errors import GwmError
 from gwm.common.load_config import load_config
 from gwm.config import DecodeLimits, EvaluateConfig, ExportConfig, ReportConfig, SegmentConfig
 from gwm.extras.demo.networks import SEGMENTERS, VALUES, prepare_config, train_config
+from gwm.extras.demo.paper import paper_demo
+from gwm.extras.demo.paper_report import FLOW
 from gwm.extras.demo.report import RECORDING, demo_report, demo_summary, held_out_blocks, in_words
 from gwm.extras.demo.scenes import (
     NUM_FISH,
@@ -36,7 +38,7 @@ from gwm.extras.evaluate.evaluate import evaluate
 from gwm.extras.evaluate.plan import LAYOUT as SCORES
 from gwm.extras.export.times import arrow_table
 from gwm.formats import layouts, ownership
-from gwm.formats.dataset import Dataset
+from gwm.formats.dataset import Dataset, kind_of
 from gwm.formats.masks import Inputs
 from gwm.io import storage
 from gwm.media.pictures import encode_jpeg, encode_mask_png
@@ -52,13 +54,28 @@ JOBS = {"flow": layouts.FLOW, "model": layouts.TRAINING, "masks": layouts.MASKS,
 """The folders of the demo's outputs, with their layouts."""
 
 
-def demo(output: str, videos: str | None = None) -> dict[str, Any]:
+def demo(output: str, videos: str | None = None, *, paper: bool = False) -> dict[str, Any]:
     """Runs everything below `output` and writes report.html there; returns a summary. A rerun continues.
 
-    The rendered scenes' truth is known, and the summary has their J as `j_mean`; `videos` have none.
+    The rendered scenes' truth is known, and the summary has their J as `j_mean`; `videos` have none. With `paper`,
+    the demo is that of `paper.py`.
     """
     if not storage.is_local(output):
         raise GwmError(f"The demo writes to a local folder, not to {output}.")
+    if paper and not _was_begun_without_paper(output):
+        return paper_demo(output, videos)
+    if paper:
+        say(
+            f"gwm: {output} was begun without --paper, and goes on so. For the paper's method, give another --output."
+        )
+    return _default_demo(output, videos)
+
+
+def _was_begun_without_paper(output: str) -> bool:
+    return kind_of(storage.join(output, "flow")) is not None and kind_of(storage.join(output, FLOW)) is None
+
+
+def _default_demo(output: str, videos: str | None) -> dict[str, Any]:
     began = time.monotonic()
     below = partial(storage.join, storage.absolute(output))
     _check_folder(output, renders_scenes=videos is None)

@@ -1,6 +1,8 @@
 """Chooses the demo's networks by the weights that can be had."""
 
 import os
+from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 import torch
@@ -16,8 +18,9 @@ from gwm.formats.dataset import Dataset
 from gwm.formats.model import fresh_segmenter
 from gwm_model.config import BACKBONE_VARIABLE, RAFT_VARIABLE, BackboneConfig, SegmenterConfig
 from gwm_model.errors import first_line
-from gwm_model.flow.raft_weights import RaftName
+from gwm_model.flow.raft_weights import RaftName, downloaded_checkpoint
 from gwm_model.networks.hub import published_dinov2
+from gwm_model.networks.weights import impatient_downloads
 
 VALUES = "conf/demo"
 """The folder with the commands' values."""
@@ -27,6 +30,73 @@ SEGMENTERS = {
     "unet": ("train.yaml", "a U-Net from scratch"),
 }
 """By architecture: the file with the values of its training, and its description."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Choice:
+    """A network of `gwm demo --paper`, and how a command asks for it."""
+
+    description: str
+    options: Sequence[str] = ()
+    config: str | None = None
+    """A config that replaces the paper's."""
+    warning: str = ""
+    """Says that this network stands in for the paper's."""
+
+
+FLOW_NETWORKS = {
+    "raft_large": Choice(description="RAFT"),
+    "raft_small": Choice(description="the small RAFT", options=["estimate_flow.estimator=raft_small"]),
+    "dis": Choice(
+        description="DIS at 240 px",
+        options=["estimate_flow.estimator=dis", "decode.short_side_px=240"],
+        warning="RAFT's weights could not be downloaded, so the flow is that of DIS, which gives worse masks. For "
+        f"RAFT, name a copy of its weights in {RAFT_VARIABLE}, and give another --output.",
+    ),
+}
+MASKFORMER = Choice(description="MaskFormer on DINOv2 ViT-S/14")
+UNET = Choice(
+    description=SEGMENTERS["unet"][1],
+    config=f"{VALUES}/{SEGMENTERS['unet'][0]}",
+    warning="DINOv2 could not be downloaded, so a small U-Net takes MaskFormer's place, and there is no DINO merging. "
+    f"For MaskFormer, name a copy of the weights in {BACKBONE_VARIABLE}, and give another --output.",
+)
+
+
+def paper_flow(output: str) -> Choice:
+    """Returns the flow network that an output was begun with, or else RAFT, or DIS if RAFT's weights cannot be had."""
+    begun = Dataset.found(output)
+    estimator = begun.record.text("estimate_flow.estimator") if begun else _available_flow_network()
+    return _announced(FLOW_NETWORKS.get(str(estimator), FLOW_NETWORKS["raft_large"]))
+
+
+def _available_flow_network() -> str:
+    try:
+        with impatient_downloads():
+            downloaded_checkpoint("raft_large", "pretrained")
+    except OSError as error:
+        say(f"gwm: the download failed ({first_line(error)}).")
+        return "dis"
+    return flow_network(on_gpu=True)  # the large one, unless the user's weights are the small one's
+
+
+def paper_segmenter(output: str) -> Choice:
+    """Returns the segmenter that an output was begun with, or else MaskFormer, or a U-Net if DINOv2 cannot be had."""
+    if begun := Dataset.found(output):
+        return _announced(UNET if begun.record.text("segmenter.architecture") == "unet" else MASKFORMER)
+    try:
+        if not os.environ.get(BACKBONE_VARIABLE):
+            published_dinov2(BackboneConfig().name)
+    except OSError as error:
+        say(f"gwm: the download failed ({first_line(error.__cause__ or error)}).")
+        return _announced(UNET)
+    return MASKFORMER
+
+
+def _announced(choice: Choice) -> Choice:
+    if choice.warning:
+        say(f"gwm: warning: {choice.warning}")
+    return choice
 
 
 def prepare_config(words: list[str]) -> PrepareConfig:

@@ -80,6 +80,12 @@ def with_truth(sample: Sample, j: Mapping[tuple[str, int], float], truth: str) -
     return replace(sample, score=j.get((name, index)), truth_url=truth_url)
 
 
+def total_units(summaries: Summaries) -> dict[str, int]:
+    """Returns the numbers of done, skipped and quarantined units of all commands together."""
+    outcomes = ("done", "skipped", "quarantined")
+    return {name: sum(each["units"][name] for each in summaries.values()) for name in outcomes}
+
+
 def demo_summary(
     summaries: Summaries,
     below: Below,
@@ -88,12 +94,11 @@ def demo_summary(
     new_scenes: Mapping[str, float] | None = None,
 ) -> dict[str, Any]:
     """Writes and returns summary.json: the units of all commands together, and J where there is a truth."""
-    outcomes = ("done", "skipped", "quarantined")
     scored = summaries.get("evaluate", {})
     summary = {
         "command": "demo",
         "report": below(NAME),
-        "units": {name: sum(each["units"][name] for each in summaries.values()) for name in outcomes},
+        "units": total_units(summaries),
         "seconds": round(seconds, 3),
         **{key: scored[key] for key in ("protocol", "j_mean", "sequences", "frames") if key in scored},
         **({RECORDING: recording} if recording else {}),

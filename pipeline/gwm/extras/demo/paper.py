@@ -1,0 +1,148 @@
+"""gwm demo --paper: the paper's method from videos to merged masks, on a Ray that the demo starts.
+
+Ray Data computes RAFT's flow, Ray Train trains MaskFormer with the quadratic loss on two DDP workers, and Ray Data
+segments with DINO merging. Each command is printed before it runs, and has a run in one MLflow store.
+"""
+
+import os
+import shlex
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import joblib
+
+from gwm.commands.prepare import prepare
+from gwm.commands.segment import segment
+from gwm.commands.train import train
+from gwm.common.console import inform, version
+from gwm.common.load_config import load_config
+from gwm.common.torch_setup import usable_gpus
+from gwm.config import PrepareConfig, SegmentConfig, TrainConfig
+from gwm.extras.demo.networks import VALUES, Choice, paper_flow, paper_segmenter
+from gwm.extras.demo.paper_inputs import INPUTS, VIDEOS, render_inputs
+from gwm.extras.demo.paper_report import FLOW, MASKS, MODEL, write_results
+from gwm.formats import layouts, ownership
+from gwm.io import storage
+from gwm.tracking.mlflow_run import EXPERIMENT_ID_VARIABLE
+
+PAPER_CONFIGS = "conf/paper/cpu"
+STORE = "mlflow/mlflow.db"
+TRAINING_WORKERS = 2
+JOBS = {
+    "prepare": (prepare, PrepareConfig),
+    "train": (train, TrainConfig),
+    "segment": (segment, SegmentConfig),
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Command:
+    """One of the three jobs, as a user would type it."""
+
+    name: str
+    paths: Mapping[str, str]
+    """The input and the output, by their keys."""
+    config: str
+    options: Sequence[str] = ()
+
+    def __str__(self) -> str:
+        are_plain = not any("=" in path or path.startswith("-") for path in self.paths.values())
+        paths = self.paths.values() if are_plain else self._path_options()
+        return shlex.join(["gwm", self.name, *paths, *self.options, "--config", self.config])
+
+    def run(self) -> dict[str, Any]:
+        """Prints the command and runs it; returns its summary."""
+        inform(f"$ {self}")
+        job, config_class = JOBS[self.name]
+        summary: dict[str, Any] = job(  # type: ignore[operator]
+            load_config(config_class, self.config, [*self._path_options(), *self.options])
+        )
+        return summary
+
+    def _path_options(self) -> list[str]:
+        return [f"{key}={path}" for key, path in self.paths.items()]
+
+
+def paper_demo(output: str, videos: str | None) -> dict[str, Any]:
+    """Runs the three jobs below `output`, and writes report.html there; returns a summary. A rerun continues."""
+    from gwm.engine.ray_start import own_ray  # Ray takes seconds to import
+
+    began = time.monotonic()
+    below = partial(storage.join, output)
+    _check_folder(output)
+    flow = paper_flow(below(FLOW))
+    segmenter = paper_segmenter(below(MODEL))
+    if videos is None:
+        render_inputs(storage.absolute(output))
+    commands = _commands(output, videos, flow, segmenter)
+
+    store = Path(storage.absolute(below(STORE)))
+    store.parent.mkdir(parents=True, exist_ok=True)
+    tracking_uri = f"sqlite:///{store}"
+    inform(f"$ export MLFLOW_TRACKING_URI={shlex.quote(tracking_uri)}")
+    with _own_environment(tracking_uri), own_ray():
+        summaries = {command.name: command.run() for command in commands}
+
+    facts = {"optical flow": flow.description, "segmenter": segmenter.description, "gwm": version()}
+    return write_results(
+        storage.absolute(output),
+        videos and storage.absolute(videos),
+        summaries,
+        typed=[str(command) for command in commands],
+        open_mlflow=shlex.join(["mlflow", "ui", "--backend-store-uri", tracking_uri]),
+        facts=facts,
+        warning=" ".join(filter(None, (flow.warning, segmenter.warning))),
+        began=began,
+    )
+
+
+def _check_folder(output: str) -> None:
+    """Raises InTheWayError if a user's file has a name that the demo or one of its jobs needs."""
+    ownership.check_output(output, ownership.Layout())
+    for folder, layout in {FLOW: layouts.FLOW, MODEL: layouts.TRAINING, MASKS: layouts.MASKS}.items():
+        ownership.check_output(storage.join(output, folder), layout)
+
+
+def _commands(output: str, videos: str | None, flow: Choice, segmenter: Choice) -> list[Command]:
+    """Returns the three jobs. The user's videos get the paper's configs, and rendered ones smaller sizes."""
+    below = partial(storage.join, output)
+    config_of = (f"{PAPER_CONFIGS}/{{}}.yaml" if videos else f"{VALUES}/{{}}_paper.yaml").format
+    num_workers = min(TRAINING_WORKERS, usable_gpus() or joblib.cpu_count())
+    return [
+        Command(
+            name="prepare",
+            paths={"videos": videos or below(INPUTS, VIDEOS), "output": below(FLOW)},
+            config=config_of("prepare"),
+            options=flow.options,
+        ),
+        Command(
+            name="train",
+            paths={"flow": below(FLOW), "output": below(MODEL)},
+            config=segmenter.config or config_of("train"),
+            options=[f"num_workers={num_workers}"],
+        ),
+        Command(
+            name="segment",
+            paths={"images": videos or below(INPUTS), "output": below(MASKS)},
+            config=f"{PAPER_CONFIGS}/segment.yaml",
+            options=[f"model={below(MODEL)}"],
+        ),
+    ]
+
+
+@contextmanager
+def _own_environment(tracking_uri: str) -> Iterator[None]:
+    """Points the commands at the demo's MLflow store, and away from an experiment of the user's shell."""
+    names = ("MLFLOW_TRACKING_URI", EXPERIMENT_ID_VARIABLE)
+    users = {name: os.environ.pop(name) for name in names if name in os.environ}
+    os.environ["MLFLOW_TRACKING_URI"] = tracking_uri
+    try:
+        yield
+    finally:
+        del os.environ["MLFLOW_TRACKING_URI"]
+        os.environ.update(users)

@@ -1,0 +1,173 @@
+"""The report and the summary of `gwm demo --paper`, read back from the outputs of its three jobs."""
+
+import time
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from statistics import fmean
+from typing import Any
+
+from gwm.config import DecodeLimits
+from gwm.extras.demo.paper_inputs import INPUTS, VIDEOS, truth_of
+from gwm.extras.demo.report import Summaries, total_units
+from gwm.extras.evaluate.metrics import jaccard
+from gwm.formats import ownership
+from gwm.formats.dataset import Dataset
+from gwm.formats.flow_record import has_flow_column
+from gwm.formats.masks import Inputs, MaskRow, mask_rows
+from gwm.formats.names import sequence_name
+from gwm.formats.rle import decode_mask
+from gwm.io import storage
+from gwm.labels.mask_files import read_truth
+from gwm.report.curves import read_losses
+from gwm.report.draw import draw_samples
+from gwm.report.page import NAME, Block, Report, Sample, write_report
+from gwm.report.samples import mask_to_draw, quarantined_units
+from gwm_model.images import anchor_positions
+
+FLOW, MODEL, MASKS = "1-flow", "2-model", "3-masks"
+"""The outputs of the three jobs."""
+NUM_FRAMES_SHOWN, NUM_IMAGES_SHOWN = 4, 3
+LEAD = (
+    "A network was trained on videos without any labels. It divides a single image into regions, and the loss asks "
+    "that one quadratic motion explains the optical flow of each region. The regions are then merged into object and "
+    "background. The flow is used only for training: the network sees one image at a time."
+)
+
+
+def write_results(
+    output: str,
+    videos: str | None,
+    summaries: Summaries,
+    *,
+    typed: Sequence[str],
+    open_mlflow: str,
+    facts: Mapping[str, str],
+    warning: str,
+    began: float,
+) -> dict[str, Any]:
+    """Writes report.html and summary.json; returns the summary. Only rendered inputs, without `videos`, have a J."""
+    below = partial(storage.join, output)
+    flow, masks = Dataset.read(below(FLOW), kind="flow"), Dataset.read(below(MASKS), kind="masks")
+    scores = {} if videos else _scores(masks, output)
+    runs = Block(
+        title="The three jobs",
+        text=f"To see their runs in MLflow, type: {open_mlflow}",
+        header=("command", "ran on"),
+        rows=[(line, _ran_on(summary)) for line, summary in zip(typed, summaries.values(), strict=True)],
+    )
+    units = total_units(summaries)
+    report = Report(
+        title="Guess What Moves: objects learned from motion",
+        lead=LEAD,
+        warning=warning,
+        headline=(f"{100 * scores['j_mean']:.1f}", "mean J of the videos, per cent") if scores else None,
+        blocks=[*_picture_blocks(flow, masks, output, videos, scores), runs],
+        facts={**facts, "merging": ", ".join(_merging(summaries["segment"]["merging"]))},
+        losses=read_losses(below(MODEL)),
+        failures=quarantined_units(flow) + quarantined_units(masks),
+        num_failures=units["quarantined"],
+        commands=[*summaries.values()],
+        links=[f"{MODEL}/{NAME}", f"{MASKS}/{NAME}"],
+    )
+    write_report(below(NAME), report)
+    summary = {
+        "command": "demo",
+        "report": below(NAME),
+        "units": units,
+        "seconds": round(time.monotonic() - began, 3),
+        **scores,
+        "optical_flow": flow.record.text("estimate_flow.estimator"),
+        "engines": {name: each.get("engine") for name, each in summaries.items()},
+        "num_workers": summaries["train"].get("num_workers"),
+        "merging": summaries["segment"]["merging"],
+        "mlflow": open_mlflow,
+    }
+    ownership.write_by_product(output, "summary.json", storage.encode_json(summary))
+    return summary
+
+
+def _ran_on(summary: Mapping[str, Any]) -> str:
+    """Says what a job ran on. A training that was killed just before its summary no longer knows."""
+    engine, num_workers = summary.get("engine", ""), summary.get("num_workers", 1)
+    return f"{engine}, {num_workers} DDP workers" if num_workers > 1 else str(engine)
+
+
+def _merging(merging: Mapping[str, Any]) -> Iterator[str]:
+    yield f"{merging['regions']} regions by {merging['method']}"
+    if "features" in merging:
+        yield f"comparing {merging['features']}"
+
+
+def _scores(masks: Dataset, output: str) -> dict[str, Any]:
+    """Returns the label-free J of each rendered video, their mean, and the mean J of the new images."""
+    frames, images = defaultdict[str, list[float]](list), list[float]()
+    for row in _rows(masks):
+        if row.mask_rle is None or (path := truth_of(row, output)) is None:
+            continue
+        truth, _ = read_truth(path, DecodeLimits())
+        j = jaccard(decode_mask(row.mask_rle, *row.size_px), truth)
+        (images if row.frame_index is None else frames[sequence_name(_video_name(row))]).append(j)
+    if not frames or not images:  # all of them have failed
+        return {}
+    sequences = {name: fmean(values) for name, values in sorted(frames.items())}
+    return {
+        "protocol": "label_free",
+        "j_mean": fmean(sequences.values()),
+        "sequences": sequences,
+        "frames": sum(map(len, frames.values())),
+        "j_new_images": fmean(images),
+    }
+
+
+def _rows(masks: Dataset) -> Iterator[MaskRow]:
+    for entry in masks.entries():
+        yield from mask_rows(masks.read_shard(entry.unit))
+
+
+def _video_name(row: MaskRow) -> str:
+    """Returns the name that a rendered video has in the flow, whose input is one folder deeper."""
+    return row.source.removeprefix(f"{VIDEOS}/")
+
+
+def _picture_blocks(
+    flow: Dataset, masks: Dataset, output: str, videos: str | None, scores: Mapping[str, Any]
+) -> Iterator[Block]:
+    """Yields a few frames with their flow, regions and merged mask, and then a few still images."""
+    inputs = Inputs(videos or storage.join(output, INPUTS), DecodeLimits())
+    wanted = _frames_with_flow(flow)
+    frames, images = list[Sample](), list[Sample]()
+    for row in _rows(masks):
+        name = row.source if videos else _video_name(row)
+        is_shown_image = row.frame_index is None and len(images) < NUM_IMAGES_SHOWN
+        if row.error or not (is_shown_image or (name, row.frame_index) in wanted):
+            continue
+        truth = None if videos else truth_of(row, output)
+        sample = replace(
+            mask_to_draw(row, inputs), name=name, masks={"merged mask": row.mask_rle}, truth_url=truth
+        )
+        (images if is_shown_image else frames).append(sample)
+    yield Block(
+        title="Frames of the videos",
+        text="The flow's colour is the direction of the motion. Each region has a colour of its own.",
+        samples=draw_samples(frames, DecodeLimits(), flow.url),
+    )
+    if images:
+        yield Block(
+            title="Images that training did not see",
+            text=f"Their mean J is {100 * scores['j_new_images']:.1f} per cent." if scores else "",
+            samples=draw_samples(images, DecodeLimits(), None),
+        )
+
+
+def _frames_with_flow(flow: Dataset) -> set[tuple[str, int]]:
+    """Returns the video and the index of a few evenly spaced frames that have flow to their next one."""
+    has_flow = has_flow_column(1)
+    frames = sorted(
+        (entry.source, row["frame_index"])
+        for entry in flow.entries()
+        for row in flow.read_shard(entry.unit, ["frame_index", has_flow]).to_pylist()
+        if row[has_flow]
+    )
+    return {frames[position] for position in anchor_positions(len(frames), NUM_FRAMES_SHOWN)}
