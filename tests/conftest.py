@@ -41,6 +41,10 @@ cli.main()
 """The command `ray`, without the check that refuses a second node where Ray stays on loopback."""
 YOUNG_OBJECTS = 50_000
 """With Python's 700, importing torch and Ray spends much of its time in the garbage collector."""
+BYTES_OF_A_PROCESS = 4 * 2**30
+"""The memory of a process of tests, with the servers and workers that it may start."""
+SHARED_FIXTURES = ("ray_local", "mlflow_server", "photo_model")
+"""Fixtures that take long to make. A test joins the group of the first one that it uses, which runs in one process."""
 LAUNCHED_BY = "ray_bootstrap_config.yaml"
 CPU_FEATURES = {"float32": (), "bfloat16": ("amx_bf16",), "int8": ("avx512_vnni",)}
 """The features of a CPU on which `precision=auto` chooses each precision."""
@@ -114,29 +118,36 @@ def pytest_configure(config: pytest.Config) -> None:
         os.environ["HOME"] = home.name  # processes of pytest-xdist inherit it
 
 
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_auto_num_workers() -> int:
+    """One process for each core, as far as the memory allows. Two cores get three, since tests often wait."""
+    num_cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    return max(2, min(max(num_cores, 3), psutil.virtual_memory().total // BYTES_OF_A_PROCESS))
+
+
 @pytest.hookimpl(tryfirst=True)  # before `-m` and pytest-xdist read the markers
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Gives each slow test its group, and keeps tests that share a server or a file in one process.
 
-    Tests of the session's Ray, MLflow or learned model begin first, and then the long files: so both processes end at
+    Tests of the session's Ray, MLflow or learned model begin first, and then the long files: so all processes end at
     about the same time. Tests on a cluster are slow.
     """
     order = {}
     for item in items:
         file = item.path.relative_to(PROJECT / "tests").as_posix()
         fixtures = set(getattr(item, "fixturenames", ()))
-        is_on_servers = not fixtures.isdisjoint({"ray_local", "mlflow_server", "photo_model"})
+        shared = next((name for name in SHARED_FIXTURES if name in fixtures), None)
         if "ray_cluster" in fixtures:
             item.add_marker("slow")
             item.add_marker(pytest.mark.xdist_group("cluster"))
         elif not item.get_closest_marker("xdist_group"):
-            item.add_marker(pytest.mark.xdist_group("servers" if is_on_servers else file))
+            item.add_marker(pytest.mark.xdist_group(shared or file))
         if item.get_closest_marker("slow") and not item.get_closest_marker("by_hand"):
             groups = {*slow_groups_of(file), *filter(item.get_closest_marker, SLOW_GROUPS)}
             if len(groups) != 1:
                 raise pytest.UsageError(f"{item.nodeid} must be in exactly one group of tests/groups.py.")
             item.add_marker(*groups)
-        order[item] = not is_on_servers, not file.startswith(FIRST)
+        order[item] = shared is None, "ray_local" not in fixtures, not file.startswith(FIRST)
     items.sort(key=order.__getitem__)
 
 
@@ -148,6 +159,21 @@ def pytest_collection_finish() -> None:
 def pytest_unconfigure() -> None:
     """Extensions of torch would report their frozen objects as leaked."""
     gc.unfreeze()
+
+
+@pytest.hookimpl(trylast=True)  # after the test's own fixtures, which may hide Ray
+def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
+    """Ends the session's Ray when its tests are over: idle, it takes CPU time, and small commands would use it."""
+    is_needed = "ray_local" in getattr(nextitem, "fixturenames", ())
+    if "ray_local" in getattr(item, "fixturenames", ()) and not is_needed:
+        _end_ray()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Starts the session's Ray again, if a later test needs it after all."""
+    if "ray_local" in getattr(item, "fixturenames", ()) and _ray_state == "ended":
+        _start_ray()
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -236,7 +262,17 @@ def s3_environment() -> Iterator[str]:
 
 @pytest.fixture(scope="session")
 def ray_local(s3_environment: str) -> Iterator[None]:
-    """A Ray of this session with two CPUs; the commands find it running and use it."""
+    """A Ray with two CPUs, which consecutive tests share; the commands find it running and use it."""
+    _start_ray()
+    yield
+    _end_ray()
+
+
+_ray_state = "unused"
+
+
+def _start_ray() -> None:
+    global _ray_state
     import ray
 
     from gwm.common import local_ray
@@ -251,8 +287,19 @@ def ray_local(s3_environment: str) -> Iterator[None]:
     # Nobody reads the logs, and it looks through all of them ten times a second.
     ray._private.worker._global_node.kill_log_monitor()
     _check_loopback(os.getpid())
-    yield
-    ray.shutdown()
+    _ray_state = "running"
+
+
+def _end_ray() -> None:
+    global _ray_state
+    if _ray_state == "running":
+        import ray
+
+        from gwm.common import local_ray
+
+        ray.shutdown()
+        local_ray.is_own = False
+        _ray_state = "ended"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

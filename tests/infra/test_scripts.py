@@ -90,7 +90,7 @@ def test_demo_installs_once_and_runs_in_any_folder(checkout: Checkout) -> None:
     (install,) = checkout.calls("pip install")
     assert install.endswith("--constraint infra/constraints.txt --editable .")
     assert [call.split()[-1] for call in checkout.calls("-m pip install")] == ["uv"]
-    assert checkout.calls("demo") == ["demo --output x y"]
+    assert checkout.calls("demo") == ["demo --paper --output x y"]
     second = checkout.run("demo")
     assert (second.returncode, second.stderr) == (0, "")
     assert checkout.calls("pip install") == checkout.calls("-m pip") == checkout.calls("-m venv") == []
@@ -182,7 +182,7 @@ def test_test_checks_and_runs_pytest_with_the_test_extra(checkout: Checkout) -> 
     assert install.endswith("--editable .[test]")
     assert flow.endswith(" ptlflow")
     assert checkout.calls("format --check") == ["format --check ."]
-    run = "-m pytest --numprocesses 2 --dist loadgroup --no-loadscope-reorder"
+    run = "-m pytest --numprocesses auto --dist loadgroup --no-loadscope-reorder"
     assert checkout.calls("-m pytest") == [f"{run} -k motion"]
     checkout.run("test", "all", "-x")
     assert checkout.calls("-m pytest") == [f"{run} -m not by_hand -x"]

@@ -1,5 +1,6 @@
 """Videos made for the tests, the stages of prepare and segment without Ray, and training in the test's process."""
 
+import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -56,9 +57,11 @@ from gwm.training import loop
 from gwm.training.log import Event, Listener
 from gwm_model import save_segmenter
 from gwm_model.config import RefineConfig, SegmenterConfig
+from gwm_model.networks.dinov2 import DinoV2
 from gwm_model.networks.segmenter import build_segmenter
 from tests import few_workers
 from tests.pipeline.tour import Tour, take
+from tests.shortcuts import remembering
 from tests.spotted import spotted
 
 MakeVideo = Callable[..., Path]
@@ -73,6 +76,16 @@ def moving_texture(num_frames: int, height_px: int, width_px: int, seed: int = 0
     return np.stack(
         [texture[t : t + height_px, 2 * t : 2 * t + width_px] for t in range(num_frames)], dtype=np.uint8
     )
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _shortcuts() -> Iterator[None]:
+    """No test cuts the power, so none waits for the disk. The backbone computes the same batch only once."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "fsync", lambda _: None)
+        for method in ("forward", "keys"):
+            patch.setattr(DinoV2, method, remembering(getattr(DinoV2, method)))
+        yield
 
 
 @pytest.fixture

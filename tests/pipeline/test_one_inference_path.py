@@ -22,7 +22,7 @@ from gwm.extras.serve.served_model import _load_pyfunc
 from gwm.formats.masks import encode_mask
 from tests.few_workers import WORDS
 
-pytestmark = pytest.mark.xdist_group("servers")  # one process makes the fixtures
+pytestmark = pytest.mark.xdist_group("photo_model")  # one process makes the fixtures
 NAMES = ("deep.png", "large.jpg", "portrait.jpg")
 
 
