@@ -27,11 +27,16 @@ def render_inputs(output: str) -> None:
         ownership.write_bytes(image, encode_jpeg(scene.frames[0], quality=95), ownership.never)
 
 
+def video_name(row: MaskRow) -> str:
+    """Returns the name that a rendered video has in the flow, whose input is one folder deeper."""
+    return row.source.removeprefix(f"{VIDEOS}/")
+
+
 def truth_of(row: MaskRow, output: str) -> str | None:
     """Returns the path of a row's true mask, or None for an input that the user has added to the rendered ones."""
     if row.frame_index is None:
         path = storage.join(output, TRUTH, f"{row.source.rpartition('.')[0]}.png")
     else:
-        video = sequence_name(row.source.removeprefix(f"{VIDEOS}/"))
+        video = sequence_name(video_name(row))
         path = storage.join(output, TRUTH, "Annotations", "480p", video, f"{row.frame_index:05d}.png")
     return path if storage.exists(path) else None

@@ -9,7 +9,7 @@ from statistics import fmean
 from typing import Any
 
 from gwm.config import DecodeLimits
-from gwm.extras.demo.paper_inputs import INPUTS, VIDEOS, truth_of
+from gwm.extras.demo.paper_inputs import INPUTS, truth_of, video_name
 from gwm.extras.demo.report import Summaries, total_units
 from gwm.extras.evaluate.metrics import jaccard
 from gwm.formats import ownership
@@ -108,7 +108,7 @@ def _scores(masks: Dataset, output: str) -> dict[str, Any]:
             continue
         truth, _ = read_truth(path, DecodeLimits())
         j = jaccard(decode_mask(row.mask_rle, *row.size_px), truth)
-        (images if row.frame_index is None else frames[sequence_name(_video_name(row))]).append(j)
+        (images if row.frame_index is None else frames[sequence_name(video_name(row))]).append(j)
     if not frames or not images:  # all of them have failed
         return {}
     sequences = {name: fmean(values) for name, values in sorted(frames.items())}
@@ -126,11 +126,6 @@ def _rows(masks: Dataset) -> Iterator[MaskRow]:
         yield from mask_rows(masks.read_shard(entry.unit))
 
 
-def _video_name(row: MaskRow) -> str:
-    """Returns the name that a rendered video has in the flow, whose input is one folder deeper."""
-    return row.source.removeprefix(f"{VIDEOS}/")
-
-
 def _picture_blocks(
     flow: Dataset, masks: Dataset, output: str, videos: str | None, scores: Mapping[str, Any]
 ) -> Iterator[Block]:
@@ -139,7 +134,7 @@ def _picture_blocks(
     wanted = _frames_with_flow(flow)
     frames, images = list[Sample](), list[Sample]()
     for row in _rows(masks):
-        name = row.source if videos else _video_name(row)
+        name = row.source if videos else video_name(row)
         is_shown_image = row.frame_index is None and len(images) < NUM_IMAGES_SHOWN
         if row.error or not (is_shown_image or (name, row.frame_index) in wanted):
             continue
