@@ -116,10 +116,13 @@ class CompactPredictor(Predictor):
         return [outputs[index] for index in range(len(pixels))]
 
     def cells(self, images: Shaped[Tensor, "B 3 H W"]) -> Cells:
-        """Runs the bare network on a batch that is on its device."""
+        """Runs the bare network on a batch that is on its device.
+
+        `auto` means float32 on every device, because bfloat16 moves scores enough to change the counts.
+        """
         if self.onnx_network and self.precision != "bfloat16":
             return self.onnx_network(images)
-        with autocast(self.device, self.precision):
+        with autocast(self.device, "float32" if self.precision == "auto" else self.precision):
             cells: Cells = self.network(images)
         return cells
 

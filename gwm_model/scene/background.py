@@ -15,6 +15,8 @@ Picture = UInt8[np.ndarray, "h w 3"]
 Grey = UInt8[np.ndarray, "h w"]
 Map = Float[np.ndarray, "h w"]
 Homography = Float[np.ndarray, "3 3"]
+Region = Bool[np.ndarray, "h w"] | None
+"""The pixels that count, at the same place in every frame; None for all."""
 
 FEWEST_FRAMES = 3
 """A pixel's background counts as unknown if fewer frames than this show it."""
@@ -77,6 +79,9 @@ class Background:
         levels = frames.astype(np.int16)
         for frame, seen in zip(levels, is_seen, strict=True):
             frame -= brightening(frame, frames[0], seen & is_seen[0]).astype(np.int16)
+        is_known = is_seen.sum(0) >= FEWEST_FRAMES
+        is_seen = is_seen.copy()
+        is_seen[0] |= ~is_seen.any(0)  # outside a region of interest, the first frame stands for the background
         is_used = _recurring(levels, is_seen, times)
         median = _quantile(levels, is_used[..., None], 0.5)
         is_vacated = np.stack([vacated(*each, median) for each in zip(levels, is_seen, strict=True)])
@@ -88,7 +93,7 @@ class Background:
         return cls(
             median.clip(0, 255).astype(np.float32),
             spread.clip(0, 255).astype(np.float32),
-            is_seen.sum(0) >= FEWEST_FRAMES,
+            is_known,
         )
 
     @classmethod
@@ -133,7 +138,9 @@ class Background:
         return Background(warped(self.median, homography), warped(self.spread, homography), is_known)
 
 
-def aligned_to_static_view(view: NumberedFrame, others: Sequence[NumberedFrame]) -> AlignedFrames | None:
+def aligned_to_static_view(
+    view: NumberedFrame, others: Sequence[NumberedFrame], within: Region = None
+) -> AlignedFrames | None:
     """Returns a frame and those others that show its scenery; None if the camera does not keep its view.
 
     A single frame is no evidence: where `alignment` finds no camera motion, it may only have failed to.
@@ -141,14 +148,14 @@ def aligned_to_static_view(view: NumberedFrame, others: Sequence[NumberedFrame])
     if 1 + len(others) < FEWEST_SHARED:
         return None
     size, num_moved = view.picture.shape[:2], 0
-    aligned = [(view.picture, np.ones(size, np.bool_), view.time)]
+    aligned = [(view.picture, _covered(size, np.eye(3), within), view.time)]
     for frame, time in others:
-        homography = alignment(frame, view.picture)
-        num_moved += not keeps_view(homography, size)
+        homography = alignment(frame, view.picture, within)
+        num_moved += not keeps_view(homography, size, within)
         if num_moved > MOST_MOVED * len(others):
             return None
         if homography is not None:
-            aligned.append((warped(frame, homography), _covered(size, homography), time))
+            aligned.append((warped(frame, homography), _covered(size, homography, within), time))
     return AlignedFrames(*map(np.stack, zip(*aligned, strict=True)))
 
 
@@ -171,23 +178,26 @@ def temporal_variation(frames: UInt8[np.ndarray, "N h w 3"]) -> Map:
     return np.asarray(abs(grey - _sorted(grey.copy())[len(grey) // 2]).mean(0, np.float32))
 
 
-def alignment(frame: Picture, view: Picture) -> Homography | None:
+def alignment(frame: Picture, view: Picture, within: Region = None) -> Homography | None:
     """Returns the homography that maps a frame onto a reference frame; None if they do not show the same scenery."""
     source, target, identity = _grey(frame), _grey(view), np.eye(3)
-    standing = best_error = _error(source, target, identity)
+    standing = best_error = _error(source, target, identity, within)
     best = identity
-    for homography in _candidates(source, target):
-        if (error := _error(source, target, homography)) < min(best_error, CLEAR_GAIN * standing):
+    for homography in _candidates(source, target, within):
+        if (error := _error(source, target, homography, within)) < min(best_error, CLEAR_GAIN * standing):
             best, best_error = homography, error
-    unrelated = _error(cv2.flip(source, 1), target, identity)
+    unrelated = _error(_mirrored(source, within), target, identity, within)
     return best if best_error < CLEAR_GAIN * unrelated or best_error < NOISE_LEVELS else None
 
 
-def keeps_view(homography: Homography | None, size: Sequence[int]) -> bool:
+def keeps_view(homography: Homography | None, size: Sequence[int], within: Region = None) -> bool:
     """Whether an `alignment` of frames with this height and width shows a camera that at most trembles."""
     if homography is None:
         return False
-    corners = np.array([[(x, y) for x in (0, size[1]) for y in (0, size[0])]], np.float64)
+    left, top, width, height = (
+        (0, 0, size[1], size[0]) if within is None else cv2.boundingRect(within.view(np.uint8))
+    )
+    corners = np.array([[(x, y) for x in (left, left + width) for y in (top, top + height)]], np.float64)
     return bool(abs(cv2.perspectiveTransform(corners, homography) - corners).max() <= MOST_SHIFT * max(size))
 
 
@@ -262,19 +272,21 @@ def _across(image: np.ndarray, normal: np.ndarray, at: tuple[np.ndarray, ...]) -
     return np.asarray(along_x + along_y)
 
 
-def _candidates(source: Grey, target: Grey) -> Iterator[Homography]:
+def _candidates(source: Grey, target: Grey, within: Region) -> Iterator[Homography]:
     """Yields candidate homographies from tracked corners, and if few agree, from ORB matches, which reach further."""
-    near, agreeing = _tracked(source, target, np.eye(3))
+    near, agreeing = _tracked(source, target, np.eye(3), within)
     if near is not None:
         yield near
-    if agreeing < 0.6 and (coarse := _matched(source, target)) is not None:
-        far, _ = _tracked(source, target, coarse)
+    if agreeing < 0.6 and (coarse := _matched(source, target, within)) is not None:
+        far, _ = _tracked(source, target, coarse, within)
         yield coarse if far is None else far
 
 
-def _tracked(source: Grey, target: Grey, start: Homography) -> tuple[Homography | None, float]:
+def _tracked(
+    source: Grey, target: Grey, start: Homography, within: Region
+) -> tuple[Homography | None, float]:
     """Refines the homography `start` by Lucas-Kanade tracking; returns it with the fraction of inlier corners."""
-    moved, covered = warped(source, start), _covered(source.shape, start).astype(np.uint8)
+    moved, covered = warped(source, start), _covered(source.shape, start, within).astype(np.uint8)
     corners = cv2.goodFeaturesToTrack(moved, 200, 0.005, max(source.shape) / 24, mask=covered)
     if corners is None or len(corners) < FEWEST_POINTS:
         return None, 0.0
@@ -288,10 +300,11 @@ def _tracked(source: Grey, target: Grey, start: Homography) -> tuple[Homography 
     return step @ start, float(inliers.sum() / len(corners))
 
 
-def _matched(source: Grey, target: Grey) -> Homography | None:
+def _matched(source: Grey, target: Grey, within: Region) -> Homography | None:
     """Estimates a similarity transform from matched ORB descriptors; returns None if too few match."""
     orb = cv2.ORB.create(400, nlevels=4, edgeThreshold=15, patchSize=15, fastThreshold=8)
-    (points, descriptors), (others, theirs) = (orb.detectAndCompute(each, None) for each in (source, target))
+    mask = None if within is None else within.view(np.uint8)
+    (points, descriptors), (others, theirs) = (orb.detectAndCompute(each, mask) for each in (source, target))
     if min(len(points), len(others)) < FEWEST_POINTS:
         return None
     matches = cv2.BFMatcher(cv2.NORM_HAMMING, crossCheck=True).match(descriptors, theirs)
@@ -304,17 +317,28 @@ def _matched(source: Grey, target: Grey) -> Homography | None:
     return None if similarity is None or inliers.sum() < FEWEST_POINTS else np.vstack([similarity, [0, 0, 1]])
 
 
-def _error(source: Grey, target: Grey, homography: Homography) -> float:
-    covered = _covered(source.shape, homography)[::2, ::2]
-    if covered.mean() < LEAST_OVERLAP:
+def _error(source: Grey, target: Grey, homography: Homography, within: Region) -> float:
+    covered = _covered(source.shape, homography, within)[::2, ::2]
+    if covered.mean() <= LEAST_OVERLAP * (1 if within is None else within.mean()):
         return np.inf
     signed = (warped(source, homography)[::2, ::2].astype(np.float32) - target[::2, ::2])[covered]
     return float(np.minimum(abs(signed - np.median(signed[::7])), OUTLIER_LEVELS).mean())
 
 
-def _covered(shape: Sequence[int], homography: Homography) -> Bool[np.ndarray, "h w"]:
-    ones = np.ones(shape, np.uint8)
-    return np.asarray(cv2.warpPerspective(ones, homography, ones.shape[::-1], flags=cv2.INTER_NEAREST) > 0)
+def _mirrored(image: Grey, within: Region) -> Grey:
+    """Returns an image that has the same textures but shows other scenery. A region's pixels stay within it."""
+    if within is None:
+        return np.asarray(cv2.flip(image, 1))
+    mirrored = image.copy()
+    mirrored[within] = image[:, ::-1][within[:, ::-1]]
+    return mirrored
+
+
+def _covered(shape: Sequence[int], homography: Homography, within: Region = None) -> Bool[np.ndarray, "h w"]:
+    """Marks the pixels that both a frame and its warped copy show."""
+    shown = np.ones(shape, np.uint8) if within is None else within.view(np.uint8)
+    moved = cv2.warpPerspective(shown, homography, shown.shape[::-1], flags=cv2.INTER_NEAREST)
+    return np.asarray((moved > 0) & (shown > 0))
 
 
 def _grey(picture: Picture) -> Grey:

@@ -127,16 +127,31 @@ def _generalised_iou(some: Float[Tensor, "B P 4"], others: Float[Tensor, "B P 4"
     return intersection / union + union / enclosed_area(torch.maximum(some, others)) - 1
 
 
-def _divisor(weights: Tensor, least: float = MIN_CELLS) -> Tensor:
-    """Returns a worker's share of the weights' sum over the whole batch, which counts for at least `least`."""
-    return sum_over_workers(weights.sum()).clamp(min=least) / num_workers()
+class _Divisors(NamedTuple):
+    """A worker's share of each term's weights, summed over the whole batch."""
+
+    box: Tensor
+    score: Tensor
+    mask: Tensor
+    offset: Tensor
+
+    @staticmethod
+    def of(batch: Batch) -> "_Divisors":
+        """Sums all four in one exchange between the workers."""
+        is_near = batch.box_weights > 0
+        weights = batch.box_weights, is_near * batch.score_weights, batch.mask_weights, batch.masks
+        totals = sum_over_workers(torch.stack([each.sum() for each in weights]))
+        least = MIN_CELLS**0.5, MIN_CELLS, MIN_CELLS, MIN_CELLS
+        return _Divisors(
+            *(total.clamp(min=low) / num_workers() for total, low in zip(totals, least, strict=True))
+        )
 
 
 def losses(cells: Cells, batch: Batch) -> dict[str, Tensor]:
     """Returns each term of the loss, and their weighted sum as `loss`."""
     giou = _generalised_iou(cells.distances.flatten(2).mT, batch.distances)
-    is_near = batch.box_weights > 0
-    box_weights = batch.box_weights / _divisor(batch.box_weights, MIN_CELLS**0.5)
+    divisors = _Divisors.of(batch)
+    box_weights = batch.box_weights / divisors.box
 
     # The quality focal loss (Li et al., 2020).
     score_logits = cells.score_logits.flatten(1)
@@ -157,9 +172,9 @@ def losses(cells: Cells, batch: Batch) -> dict[str, Tensor]:
     offset_errors = (cells.offsets.flatten(2).mT - batch.offsets).abs().sum(2) * batch.offset_weights
     terms = {
         "box_loss": ((1 - giou) * box_weights).sum(),
-        "score_loss": focal.sum() / _divisor(is_near * batch.score_weights),
+        "score_loss": focal.sum() / divisors.score,
         "class_loss": (class_errors * box_weights).sum(),
-        "mask_loss": mask_errors / _divisor(batch.mask_weights),
-        "offset_loss": offset_errors.sum() / _divisor(batch.masks),
+        "mask_loss": mask_errors / divisors.mask,
+        "offset_loss": offset_errors.sum() / divisors.offset,
     }
     return {"loss": torch.stack([LOSS_WEIGHTS[name] * term for name, term in terms.items()]).sum(), **terms}

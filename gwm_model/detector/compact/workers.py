@@ -1,6 +1,6 @@
 """Makes several training workers compute what one would: batch normalisation and losses see the whole batch.
 
-Torch's SyncBatchNorm runs only on GPUs.
+GPUs get torch's SyncBatchNorm, whose fused kernels do not exist for CPUs.
 """
 
 from typing import Any, cast
@@ -58,11 +58,12 @@ class SharedBatchNorm(nn.BatchNorm2d):
 
 def share_batch_norm(network: nn.Module) -> None:
     """Replaces each batch normalisation of a network by a shared one with the same weights."""
+    if next(network.parameters()).is_cuda:
+        nn.SyncBatchNorm.convert_sync_batchnorm(network)
+        return
     for parent in [*network.modules()]:
         for name, layer in parent.named_children():
             if isinstance(layer, nn.BatchNorm2d):
-                shared = SharedBatchNorm(
-                    layer.num_features, layer.eps, layer.momentum, device=layer.weight.device
-                )
+                shared = SharedBatchNorm(layer.num_features, layer.eps, layer.momentum)
                 shared.load_state_dict(layer.state_dict())
                 setattr(parent, name, shared.requires_grad_(layer.weight.requires_grad))

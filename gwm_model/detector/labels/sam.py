@@ -130,20 +130,26 @@ def crop_around_motion(
 ) -> Crop:
     """Crops a frame around a random moving pixel, so that SAM sees components of a typical share of its side well."""
     moving = motion_probability(pseudo_label, image)
-    frame_size = np.array(moving.shape)
-    frame_side_px = moving.size**0.5
     is_moving = moving >= min(0.5, moving.max())
-    centre = divmod(random.choice(np.flatnonzero(is_moving)), frame_size[1])
+    centre = divmod(random.choice(np.flatnonzero(is_moving)), moving.shape[1])
     _, components, stats, _ = cv2.connectedComponentsWithStats(is_moving.view(np.uint8))
     component_px = stats[components[centre], [cv2.CC_STAT_WIDTH, cv2.CC_STAT_HEIGHT]].max()
-    share = max(SAM_LABELS.min_crop_share, SAM_LABELS.objects_across_crop * typical_size)
-    side_px = int(max(share * frame_side_px, 2 * component_px))
-    crop_size = np.minimum(side_px, frame_size)
-    top, left = (centre - crop_size // 2).clip(0, frame_size - crop_size)
-    place = np.s_[top : top + crop_size[0], left : left + crop_size[1]]
+    place = crop_window(moving.shape, centre, component_px, typical_size)
     if watched is not None:
         watched = cv2.resize(watched, moving.shape[::-1])[place] > 0.5
-    return Crop(image[place].copy(), moving[place].copy(), frame_side_px, watched)
+    return Crop(image[place].copy(), moving[place].copy(), moving.size**0.5, watched)
+
+
+def crop_window(
+    size_px: Sequence[int], centre: tuple[int, int], object_px: int, typical_size: float
+) -> tuple[slice, slice]:
+    """Returns the rows and columns of a crop around a point of an object, which has room for that object."""
+    frame_size = np.array(size_px)
+    share = max(SAM_LABELS.min_crop_share, SAM_LABELS.objects_across_crop * typical_size)
+    side_px = int(max(share * frame_size.prod() ** 0.5, 2 * object_px))
+    crop_size = np.minimum(side_px, frame_size)
+    top, left = (centre - crop_size // 2).clip(0, frame_size - crop_size)
+    return slice(top, top + crop_size[0]), slice(left, left + crop_size[1])
 
 
 class CropLabeller:
@@ -252,6 +258,34 @@ def labels_for_scoring(crop: Crop, moving: Outlines) -> Outlines:
     objects = moving.objects.copy() if is_object.any() else np.zeros_like(moving.objects)
     objects[(crop.moving <= 0.5) & ~is_object] = IGNORED
     return moving._replace(objects=objects)
+
+
+class Overlaps(NamedTuple):
+    """The pixels of some regions, of SAM's objects, and of each pair of them."""
+
+    regions: Float[np.ndarray, " R"]
+    objects: Float[np.ndarray, " O"]
+    shared: Float[np.ndarray, "R O"]
+
+    def members(self) -> Bool[np.ndarray, "R O"]:
+        """Marks the objects that lie mostly in each region."""
+        return np.asarray(self.shared > self.objects / 2)
+
+    def num_objects(self) -> int:
+        """Counts SAM's objects."""
+        return int(np.count_nonzero(self.objects))
+
+    def num_grouped(self) -> int:
+        """Counts the objects that lie in one region with another."""
+        num_members = self.members().sum(1)
+        return int(num_members[num_members > 1].sum())
+
+
+def overlaps_of(regions: Labels, objects: Labels) -> Overlaps:
+    """Counts the pixels that numbered regions share with SAM's objects."""
+    counts = np.zeros((regions.max() + 1, max(0, objects.max()) + 1))
+    np.add.at(counts, (regions, objects.clip(0)), 1)
+    return Overlaps(counts.sum(1)[1:], counts.sum(0)[1:], counts[1:, 1:])
 
 
 def agreement(crop: Crop, objects: Labels) -> Agreement:

@@ -9,7 +9,7 @@ from gwm_model.detector.compact.labels import boxes_of
 from gwm_model.detector.motion.labels import CORRECTION
 from gwm_model.detector.motion.scene import FrameMotion
 from gwm_model.detector.objects import Instance
-from gwm_model.postprocessing.boxes import area, intersections, ious
+from gwm_model.postprocessing.boxes import area, intersections, ious, size
 
 MIN_IOU = 0.3
 """A mover includes shadows and lacks what has the background's colour, so a loose match counts."""
@@ -26,9 +26,15 @@ class MotionCounts(NamedTuple):
     still_objects: int = 0
 
 
-def compare_with_motion(found: Sequence[Instance], motion: FrameMotion) -> MotionCounts:
-    """Counts the things that pass by in one frame and are found, and the found objects that rest or never move."""
+def compare_with_motion(
+    found: Sequence[Instance], motion: FrameMotion, min_size: float = 0.0
+) -> MotionCounts:
+    """Counts the things that pass by in one frame and are found, and the found objects that rest or never move.
+
+    Movers below `min_size` are specks, and do not count.
+    """
     movers = boxes_of([mover.instance for mover in motion.movers if mover.passes_by])
+    movers = movers[size(movers) >= min_size]
     boxes = boxes_of(found)
     shared = intersections(movers, boxes)
     is_still = np.array([motion.never_moves(each.box) or motion.rests(each) for each in found], bool)

@@ -10,7 +10,7 @@ from gwm_model.config import MIN_CONFIDENCE
 from gwm_model.detector.compact.labels import IGNORED_CONFIDENCE, boxes_of, split_at
 from gwm_model.detector.motion.scene import FrameMotion, Mover
 from gwm_model.detector.objects import Box, Instance
-from gwm_model.postprocessing.boxes import area, intersections, ious
+from gwm_model.postprocessing.boxes import Boxes, area, intersections, ious, size
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -22,6 +22,11 @@ class CorrectionSettings:
     matching_iou: float = 0.5
     inside_share: float = 0.6
     """One box lies in another that holds this share of it."""
+    small_quantile: float = 0.25
+    speck_share: float = 0.6
+    """A mover is a speck below this share of the size that a video's confirmed objects have at that quantile."""
+    min_confirmed: int = 3
+    """Fewer confirmed objects say nothing about the usual size."""
 
 
 CORRECTION = CorrectionSettings()
@@ -34,6 +39,8 @@ class Correction(NamedTuple):
     added: Sequence[Instance]
     removed: Sequence[Instance]
     """The teacher's objects that are now background or ignored."""
+    confirmed: Sequence[Instance] = ()
+    """The teacher's objects that move."""
 
 
 def corrected(of_teacher: Sequence[Instance], motion: FrameMotion, *, is_short_clip: bool) -> Correction:
@@ -54,12 +61,35 @@ def corrected(of_teacher: Sequence[Instance], motion: FrameMotion, *, is_short_c
         removed.append(instance)
         if is_short_clip or (instance.confidence >= MIN_CONFIDENCE and not never_moves):
             resting.append(instance)
+    passing = [mover.instance for mover in unmatched if mover.passes_by]
     added = [
-        replace(mover.instance, confidence=_as_label(mover.instance))
-        for mover in unmatched
-        if mover.passes_by and not _is_explained(mover.instance, [*confirmed, *standing])
+        replace(mover, confidence=_as_label(mover))
+        for mover in passing
+        if not _is_explained(mover, [*confirmed, *standing])
     ]
-    return Correction([*confirmed, *standing, *map(_ignored, resting), *added], added, removed)
+    surrounded = _confirmed_by_larger(standing, passing)
+    standing = [surrounded.get(instance, instance) for instance in standing]
+    objects = [*confirmed, *standing, *map(_ignored, resting), *added]
+    return Correction(objects, added, removed, [*confirmed, *surrounded.values()])
+
+
+def speck_size(objects: Boxes) -> float:
+    """Returns the size below which a mover is dust or noise, beside the objects of its video."""
+    if len(objects) < CORRECTION.min_confirmed:
+        return 0.0
+    return CORRECTION.speck_share * float(np.quantile(size(objects), CORRECTION.small_quantile))
+
+
+def without_specks(of_video: Sequence[Correction]) -> list[Correction]:
+    """Takes back the added movers that are far smaller than the confirmed objects in all frames of a video."""
+    min_size = speck_size(boxes_of([each for frame in of_video for each in frame.confirmed]))
+    cleaned = []
+    for frame in of_video:
+        specks = [each for each in frame.added if size(np.array(each.box)) < min_size]
+        objects = [each for each in frame.objects if each not in specks]
+        added = [each for each in frame.added if each not in specks]
+        cleaned.append(frame._replace(objects=objects, added=added))
+    return cleaned
 
 
 def relabelled(of_teacher: Sequence[Instance], of_co_teacher: Sequence[Instance]) -> Correction:
@@ -119,11 +149,24 @@ def _joined(instance: Instance, mover: Mover) -> Instance:
     return replace(instance, confidence=confidence, extent=Box(*box.tolist()))
 
 
+def _lie_in(boxes: Boxes, others: Boxes) -> np.ndarray:
+    """Returns for each pair whether the first box lies in the second."""
+    return np.asarray(intersections(boxes, others) > CORRECTION.inside_share * area(boxes)[:, None])
+
+
 def _is_explained(mover: Instance, objects: Sequence[Instance]) -> bool:
-    """Whether a mover is a part of one of the teacher's labels, or a group of several that touch."""
-    boxes = boxes_of([instance for instance in objects if instance.confidence >= MIN_CONFIDENCE])
+    """Whether a mover is a part of one of the teacher's labels, or holds some, as with a shadow or in a group."""
+    labels = boxes_of([instance for instance in objects if instance.confidence >= MIN_CONFIDENCE])
     box = boxes_of([mover])
-    (shared,) = intersections(box, boxes)
-    is_part = (shared > CORRECTION.inside_share * area(box)).any()
-    num_members = np.count_nonzero(shared > CORRECTION.inside_share * area(boxes))
-    return bool(is_part or num_members > 1)
+    return bool(_lie_in(box, labels).any() or _lie_in(labels, box).any())
+
+
+def _confirmed_by_larger(objects: Sequence[Instance], movers: Sequence[Instance]) -> dict[Instance, Instance]:
+    """Maps each label that lies alone in a mover to a more confident copy. The rest may be its shadow."""
+    labels = [instance for instance in objects if instance.confidence >= MIN_CONFIDENCE]
+    confirmed = {}
+    for mover, is_member in zip(movers, _lie_in(boxes_of(labels), boxes_of(movers)).T, strict=True):
+        if is_member.sum() == 1:
+            label = labels[is_member.argmax()]
+            confirmed[label] = replace(label, confidence=min(1.0, label.confidence + _as_label(mover)))
+    return confirmed

@@ -1,5 +1,6 @@
 """Finds the things that move in the frames of a static camera, by background subtraction at the frames' resolution."""
 
+import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -15,6 +16,7 @@ from gwm_model.scene.background import (
     Map,
     NumberedFrame,
     Picture,
+    Region,
     aligned_to_static_view,
     alignment,
     brightening,
@@ -28,7 +30,11 @@ from gwm_model.scene.background import (
 class MoverSettings:
     """The tuned values of the background subtraction. A ratio is a pixel's difference, divided by its usual one."""
 
+    usual_side_px: int = 640
+    """The sizes in pixels hold for frames up to the area of this square, and grow with the side of a larger frame."""
     blur_px: float = 0.8
+    noise_blur_px: int = 5
+    outline_px: int = 2
     least_noise: float = 2.0
     """This many grey levels are added to each pixel's usual difference."""
     moving_ratio: float = 3.0
@@ -38,7 +44,7 @@ class MoverSettings:
     closing_px: int = 5
     min_area_px: int = 12
     max_moving_share: float = 0.4
-    """If more of a frame differs from the background, its light or its view has changed."""
+    """If more of the watched pixels differ from the background, the light or the view has changed."""
     quiet_levels: float = 20.0
     """A place is quiet if it keeps within so many levels of the background in nine of ten reference frames."""
     min_clear_share: float = 0.25
@@ -119,34 +125,41 @@ class StaticScene:
     unrest: Map
     """The 90th percentile of that difference, which is also high where things come and go."""
     references: Pictures
+    within: Region = None
 
     @staticmethod
-    def of(references: Sequence[NumberedFrame]) -> "StaticScene | None":
-        """Returns the scene of some frames; None if they are too few, or do not keep one view."""
+    def of(references: Sequence[NumberedFrame], within: Region = None) -> "StaticScene | None":
+        """Returns the scene of some frames in one light; None if they are too few, or do not keep one view."""
         others = [*references]
         view = others.pop(len(others) // 2)
-        if (aligned := aligned_to_static_view(view, others)) is None:
+        if (aligned := aligned_to_static_view(view, others, within)) is None:
             return None
         model = Background.of(*aligned)
         background = _blurred(model.median.astype(np.uint8))
+        noise_blur_px = _scaled(MOVERS.noise_blur_px, background)
         return StaticScene(
             view=view.picture,
             background=background,
-            noise=cv2.blur(model.spread[..., 0], (5, 5)) + MOVERS.least_noise,
+            noise=cv2.blur(model.spread[..., 0], (noise_blur_px, noise_blur_px)) + MOVERS.least_noise,
             unrest=np.ascontiguousarray(model.spread[..., 1]),
-            references=np.stack([_exposed_as(_blurred(frame), background) for frame in aligned.frames]),
+            references=np.stack(
+                [_exposed_as(_blurred(frame), background, within) for frame in aligned.frames]
+            ),
+            within=within,
         )
 
     def motion_in(self, frame: Picture) -> FrameMotion | None:
         """Returns what moves in a frame; None if it has another view or another light than the scene."""
-        homography = alignment(self.view, frame)
-        if homography is None or not keeps_view(homography, frame.shape[:2]):
+        homography = alignment(self.view, frame, self.within)
+        if homography is None or not keeps_view(homography, frame.shape[:2], self.within):
             return None
         background = warped(self.background, homography)
-        exposed = _exposed_as(_blurred(frame), background)
+        exposed = _exposed_as(_blurred(frame), background, self.within)
         ratios = largest(cv2.absdiff(exposed, background)) / warped(self.noise, homography)
+        if self.within is not None:
+            ratios[~self.within] = 0
         is_moving = _closed(ratios > MOVERS.moving_ratio)
-        if is_moving.mean() > MOVERS.max_moving_share:
+        if _watched_pixels(is_moving, self.within).mean() > MOVERS.max_moving_share:
             return None
         references = np.stack([warped(reference, homography) for reference in self.references])
         motion = FrameMotion(exposed, background, references, warped(self.unrest, homography), ratios)
@@ -157,30 +170,47 @@ class StaticScene:
         return motion._replace(movers=movers)
 
 
+def _zoom(frame: np.ndarray) -> float:
+    """Returns the factor by which the sizes in `MoverSettings` grow for a frame of this resolution."""
+    return max(1.0, math.sqrt(frame.shape[0] * frame.shape[1]) / MOVERS.usual_side_px)
+
+
+def _scaled(side_px: int, frame: np.ndarray) -> int:
+    """Returns a kernel's side for a frame. It is odd, so that the kernel shifts nothing."""
+    return 2 * int(side_px * _zoom(frame) / 2) + 1
+
+
+def _watched_pixels(mask: Bool[np.ndarray, "h w"], within: Region) -> np.ndarray:
+    return mask if within is None else mask[within]
+
+
 def _blurred(picture: Picture) -> Picture:
-    return np.asarray(cv2.GaussianBlur(picture, (0, 0), MOVERS.blur_px))
+    return np.asarray(cv2.GaussianBlur(picture, (0, 0), MOVERS.blur_px * _zoom(picture)))
 
 
 def _outline(region: Instance, picture: Picture) -> float:
     """Returns the mean contrast of a picture along the inside of a region's outline."""
     kernel = np.ones((3, 3), np.uint8)
-    core = cv2.erode(region.mask.astype(np.uint8), kernel, iterations=2, borderValue=0)
+    width_px = round(MOVERS.outline_px * _zoom(picture))
+    core = cv2.erode(region.mask.astype(np.uint8), kernel, iterations=width_px, borderValue=0)
     contrast = largest(cv2.morphologyEx(picture[region.place], cv2.MORPH_GRADIENT, kernel))
     return float(contrast[region.mask & (core == 0)].mean())
 
 
-def _exposed_as(frame: Picture, background: Picture) -> Picture:
-    offset = brightening(background, frame, np.ones(frame.shape[:2], np.bool_))
+def _exposed_as(frame: Picture, background: Picture, within: Region) -> Picture:
+    offset = brightening(background, frame, np.ones(frame.shape[:2], np.bool_) if within is None else within)
     return np.asarray(cv2.add(frame, (*offset.tolist(), 0)))
 
 
 def _closed(mask: Bool[np.ndarray, "h w"]) -> Bool[np.ndarray, "h w"]:
-    kernel = np.ones((MOVERS.closing_px, MOVERS.closing_px), np.uint8)
+    side_px = _scaled(MOVERS.closing_px, mask)
+    kernel = np.ones((side_px, side_px), np.uint8)
     return np.asarray(cv2.morphologyEx(mask.view(np.uint8), cv2.MORPH_CLOSE, kernel) > 0)
 
 
 def _regions(is_moving: Bool[np.ndarray, "h w"], is_clear: Bool[np.ndarray, "h w"]) -> Iterator[Instance]:
-    for region in component_instances(is_moving, MOVERS.min_area_px / is_moving.size, confidence=0.0):
+    min_area_px = MOVERS.min_area_px * _zoom(is_moving) ** 2
+    for region in component_instances(is_moving, min_area_px / is_moving.size, confidence=0.0):
         clear_share = float(is_clear[region.place][region.mask].mean())
         if clear_share >= MOVERS.min_confidence:
             yield Instance(region.mask, region.left, region.top, clear_share)

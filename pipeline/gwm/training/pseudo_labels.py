@@ -1,16 +1,15 @@
 """Computes pseudo-labels, reading the other frames that a background needs; see `gwm_model/learning/labeller.py`."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
-from functools import lru_cache
-from threading import Lock, Semaphore
-from typing import Generic, TypeVar
+from threading import Semaphore
 
 import joblib
 import numpy as np
 import numpy.typing as npt
 import torch
 
+from gwm.common.once import Once
 from gwm.formats.flow_reader import KNOWN_SHARDS, SHUFFLE_SHARDS, FrameReader
 from gwm.formats.flow_record import BACKGROUND, NEARBY, ContextFrame
 from gwm.training.label_store import LabelStore, encode_label
@@ -35,24 +34,6 @@ MOST_VIDEO_FRAMES = 24
 KNOWN_VIDEOS = 128
 
 Cues = npt.NDArray[np.float32]
-T = TypeVar("T")
-
-
-class Once(Generic[T]):
-    """A thread-safe LRU cache of a function. Concurrent calls with the same key compute the result only once."""
-
-    def __init__(self, function: Callable[[int], T], maxsize: int) -> None:
-        self._function, self._lock = function, Lock()
-        self._cell = lru_cache(maxsize=maxsize)(lambda _: (Lock(), list[T]()))
-
-    def __call__(self, key: int) -> T:
-        """Returns the function's result for `key`, computing it unless it is cached."""
-        with self._lock:
-            lock, result = self._cell(key)
-        with lock:
-            if not result:
-                result.append(self._function(key))
-        return result[0]
 
 
 def background_shards(shards: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:

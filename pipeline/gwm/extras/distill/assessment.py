@@ -16,7 +16,8 @@ from gwm.extras.distill.classes import scores_by_class
 from gwm.extras.distill.differences import Difference, largest_differences
 from gwm.extras.distill.motion_check import check_by_motion
 from gwm.extras.distill.plan import DistillPlan
-from gwm.extras.distill.teacher import LabelledSample
+from gwm.extras.distill.separation_check import check_separation
+from gwm.extras.distill.teacher import LabelledSample, decoded
 from gwm.extras.distill.training import INTERIM, TRAINED, left_out_examples
 from gwm.extras.evaluate.objects.scores import ComparedImage
 from gwm.formats.masks import MaskRow
@@ -39,6 +40,7 @@ from gwm_model.detector.labels.image import UNKNOWN_CLASS
 from gwm_model.detector.metrics import ImageComparison, ap50, match_boxes
 from gwm_model.images import anchor_positions
 from gwm_model.inference.compact_predictor import CompactPredictor
+from gwm_model.postprocessing.sam import Sam
 
 if TYPE_CHECKING:
     from gwm_model.inference.predictor import Predictor
@@ -55,8 +57,8 @@ class Assessment:
 
     detector: CompactDetector
     figures: dict[str, Any]
-    """The summary's `seconds_per_image`, and any `agreement`, `left_out_examples`, `training_examples` and
-    `motion_check`."""
+    """The summary's `seconds_per_image`, and any `agreement`, `left_out_examples`, `training_examples`,
+    `motion_check` and `separation_check`."""
     differences: Sequence[Difference]
     """The held-out images on which the two differ most."""
 
@@ -73,7 +75,8 @@ class Assess(Stage[LabelledSample, Assessment]):
 
     has_network = True
 
-    def __init__(self, plan: DistillPlan, teacher: Model | None) -> None:
+    def __init__(self, plan: DistillPlan, teacher: Model | None, sam: Sam | None = None) -> None:
+        self._sam = sam
         self._config = plan.config
         self._uses_motion = plan.uses_motion
         self._teacher = teacher
@@ -110,14 +113,18 @@ class Assess(Stage[LabelledSample, Assessment]):
             if any(image.comparison.num_true for image in images.values()):
                 figures[key] = {
                     **_sizes(images.values()),
-                    **_scores(images.values(), threshold),
+                    **_scores([image.comparison for image in images.values()], threshold),
                     **self._class_figures(unit, images, class_names, threshold),
                 }
         if left_out:
             figures["left_out_examples"] = self._left_out_scores(unit, left_out, class_names)
-        videos = unit.static_videos() or [*unit.references.values()]
-        if videos and (check := check_by_motion(CompactPredictor.of(detector, self._device), videos)):
+        if "agreement" in figures and unit.corrections:
+            figures["agreement"]["teacher"] = _teachers_scores(unit, held_out)
+        finder = CompactPredictor.of(detector, self._device)
+        if check := check_by_motion(finder, unit):
             figures["motion_check"] = check
+        if self._sam and (check := check_separation(finder, self._sam.to(self._device), unit)):
+            figures["separation_check"] = check
         differences = [
             *islice(largest_differences(unit, compared, threshold), self._config.report.num_samples)
         ]
@@ -169,7 +176,7 @@ class Assess(Stage[LabelledSample, Assessment]):
         images = {name: seen[name] for name in left_out}
         scores = {
             **_sizes(images.values()),
-            "detector": _scores(images.values(), threshold),
+            "detector": _scores([image.comparison for image in images.values()], threshold),
             **self._class_figures(sample, images, class_names, threshold),
         }
         of_fit = read_validation(self._teacher.url).get("examples", {}) if self._teacher else {}
@@ -264,8 +271,17 @@ def _sizes(seen: Collection[_Seen]) -> dict[str, int]:
     return {"images": len(seen), "true_objects": sum(image.comparison.num_true for image in seen)}
 
 
-def _scores(seen: Collection[_Seen], threshold: float) -> dict[str, float]:
-    images = [image.comparison for image in seen]
+def _teachers_scores(sample: LabelledSample, names: Collection[str]) -> dict[str, float]:
+    """Scores the teacher's own objects against the corrected labels, as the detector's are."""
+    images = [
+        ImageComparison.of_boxes(row.size_px, *_labels(sample, row), decoded(row.objects))
+        for row in sample.rows()
+        if row.source in names
+    ]
+    return _scores(images, MIN_CONFIDENCE)
+
+
+def _scores(images: Sequence[ImageComparison], threshold: float) -> dict[str, float]:
     matches = [match for image in images for match in match_boxes(image) if match.true_index is not None]
     num_matched = sum(match.score >= threshold for match in matches)
     return {

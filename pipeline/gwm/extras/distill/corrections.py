@@ -1,7 +1,7 @@
 """Stores the labels that replace the teacher's in some images of the sample, until the detector is finished."""
 
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from gwm.common.errors import parsing
 from gwm.formats import ownership
@@ -9,8 +9,12 @@ from gwm.formats.objects import ObjectRecord
 from gwm.formats.rle import encode_box
 from gwm.io import storage
 from gwm_model.config import MIN_CONFIDENCE
+from gwm_model.detector.motion import camera
 from gwm_model.detector.motion.labels import Correction
 from gwm_model.detector.objects import Box
+
+Obstacle = camera.Obstacle | Literal["no_movers"]
+"""Why motion has corrected no frame of a video."""
 
 
 class CorrectedImage(NamedTuple):
@@ -38,8 +42,10 @@ class CorrectedImage(NamedTuple):
         return [record.box for record in self.objects if (record.confidence or 0.0) >= MIN_CONFIDENCE]
 
 
-def write_corrections(url: str, images: Mapping[str, CorrectedImage]) -> None:
-    """Writes the corrections of some images, by the names of their copies."""
+def write_corrections(
+    url: str, images: Mapping[str, CorrectedImage], obstacle: Obstacle | None = None
+) -> None:
+    """Writes the corrections of some images, by the names of their copies, or why their video has none."""
     content = {
         name: {
             "objects": [(each.rle.hex(), each.size_px, each.box, each.confidence) for each in image.objects],
@@ -48,7 +54,16 @@ def write_corrections(url: str, images: Mapping[str, CorrectedImage]) -> None:
         }
         for name, image in images.items()
     }
-    ownership.write_bytes(url, storage.encode_json({"corrected_images": content}), ownership.proven)
+    ownership.write_bytes(
+        url, storage.encode_json({"corrected_images": content, "obstacle": obstacle}), ownership.proven
+    )
+
+
+def read_obstacle(url: str) -> Obstacle | None:
+    """Reads why a video has no corrections, if its file says so."""
+    with parsing(url):
+        obstacle: Obstacle | None = storage.read_json(url).get("obstacle")
+    return obstacle
 
 
 def read_corrections(url: str) -> dict[str, CorrectedImage]:

@@ -36,6 +36,7 @@ from gwm.extras.distill.report import (
     write_distillation_report,
     write_pictures,
 )
+from gwm.extras.distill.separation_check import sam_for_check, separation_warning
 from gwm.extras.distill.stills import relabel_stills
 from gwm.extras.distill.teacher import (
     LabelledSample,
@@ -122,7 +123,7 @@ def _make_detector(run: Run, plan: DistillPlan, training: TrainConfig, network: 
     else:
         trained = _train_with_teacher(run, plan, training, network, examples)
     with Progress("calibration", unit="per cent", total=100, per_unit=100) as progress:
-        stage = Assess(plan, trained.teacher)
+        stage = Assess(plan, trained.teacher, sam_for_check(plan, trained.sample))
         assessment: Assessment = run.executor(Workload.of(())).run_single(stage, trained.sample)
         progress.ended("")
 
@@ -227,6 +228,7 @@ def _verdict(plan: DistillPlan, record: Mapping[str, Any]) -> dict[str, Any]:
         keep_teacher,
         failure_warning(record),
         motion_warning(record),
+        separation_warning(record),
         class_warning(record),
         plan.few_examples_warning(),
         read_validation(plan.teacher_url).get("warning"),

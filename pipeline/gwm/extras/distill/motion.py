@@ -1,6 +1,6 @@
 """The stage that lets each watched video correct the teacher's labels of its frames."""
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
@@ -9,14 +9,14 @@ from gwm.common.console import counted, inform
 from gwm.engine.run import Run
 from gwm.engine.stage import Stage
 from gwm.engine.workload import Workload
-from gwm.extras.distill.corrections import CorrectedImage, read_corrections, write_corrections
+from gwm.extras.distill.corrections import CorrectedImage, read_corrections, read_obstacle, write_corrections
+from gwm.extras.distill.motion_report import obstacles_in_words
 from gwm.extras.distill.plan import DistillPlan
 from gwm.extras.distill.references import References, input_of
 from gwm.extras.distill.teacher import LabelledSample
 from gwm.formats.masks import MaskRow
 from gwm.io import storage
-from gwm_model.detector.motion.labels import corrected
-from gwm_model.detector.motion.scene import StaticScene
+from gwm_model.detector.motion.labels import corrected, without_specks
 
 SHORT_CLIP_S = 30
 """An object may rest for all of a shorter video, so none of the teacher's objects becomes background there."""
@@ -38,14 +38,19 @@ class CorrectByMotion(Stage[WatchedVideo, str]):
 
     def work(self, unit: WatchedVideo) -> Iterator[str]:
         """Yields the URL of the corrections. Frames of which motion says nothing have none."""
-        scene = StaticScene.of(unit.references.read())
-        corrections = {}
+        camera = unit.references.camera(unit.references.read())
+        is_short = unit.references.duration_s < SHORT_CLIP_S
+        rows = []
+        of_frames = []
         for row in unit.rows:
-            if motion := scene and scene.motion_in(self._sample.image(row.source)):
-                is_short = unit.references.duration_s < SHORT_CLIP_S
-                correction = corrected(self._sample.objects_of(row), motion, is_short_clip=is_short)
-                corrections[row.source] = CorrectedImage.of(correction, row.size_px)
-        write_corrections(unit.url, corrections)
+            if motion := camera.motion_in(self._sample.image(row.source)):
+                rows.append(row)
+                of_frames.append(corrected(self._sample.objects_of(row), motion, is_short_clip=is_short))
+        corrections = {
+            row.source: CorrectedImage.of(correction, row.size_px)
+            for row, correction in zip(rows, without_specks(of_frames), strict=True)
+        }
+        write_corrections(unit.url, corrections, None if corrections else camera.obstacle or "changing_light")
         yield unit.url
 
 
@@ -67,17 +72,23 @@ def correct_by_motion(run: Run, plan: DistillPlan, sample: LabelledSample) -> La
         for _ in running.executor.run([CorrectByMotion(sample)], left):
             running.progress.advance()
     corrections = {name: image for video in videos for name, image in read_corrections(video.url).items()}
-    if not any(image.confident_boxes() for image in corrections.values()):
-        corrections = {}  # the objects may be too slow or too faint
-    inform(f"gwm: {_in_words(corrections)}")
-    return replace(sample, corrections=corrections)
+    obstacles = {
+        video.references.input_name: obstacle for video in videos if (obstacle := read_obstacle(video.url))
+    }
+    if not any(
+        image.confident_boxes() for image in corrections.values()
+    ):  # objects may be too slow or too faint
+        obstacles |= dict.fromkeys(map(input_of, corrections), "no_movers")
+        corrections = {}
+    sample = replace(sample, corrections=corrections, obstacles=obstacles)
+    if corrections:
+        inform(f"gwm: {_in_words(corrections)}")
+    for sentence in obstacles_in_words(Counter(obstacles.values())):
+        inform(f"gwm: {sentence}")
+    return sample
 
 
 def _in_words(corrections: Mapping[str, CorrectedImage]) -> str:
-    if not corrections:
-        return (
-            "no video shows anything move before a static camera, so the teacher's labels stay as they are."
-        )
     num_added = sum(len(image.added) for image in corrections.values())
     num_removed = sum(len(image.removed) for image in corrections.values())
     return (

@@ -1,12 +1,14 @@
 """Scores a detector against the motion of reference frames that it has not learned from, and warns if it fails."""
 
 from collections.abc import Iterator, Mapping
-from itertools import chain
 from typing import Any
 
-from gwm.extras.distill.references import References
+import numpy as np
+
+from gwm.extras.distill.references import References, input_of
+from gwm.extras.distill.teacher import LabelledSample
 from gwm_model.detector.motion.check import MotionCounts, compare_with_motion
-from gwm_model.detector.motion.scene import StaticScene
+from gwm_model.detector.motion.labels import speck_size
 from gwm_model.images import anchor_positions
 from gwm_model.inference.compact_predictor import CompactPredictor
 
@@ -23,10 +25,13 @@ ADVICE = (
 )
 
 
-def check_by_motion(finder: CompactPredictor, watched: list[References]) -> dict[str, Any]:
+def check_by_motion(finder: CompactPredictor, sample: LabelledSample) -> dict[str, Any]:
     """Returns the summary's `motion_check` of a calibrated detector; empty if no frame can be scored."""
+    watched = sample.static_videos() or [*sample.references.values()]
     videos = [watched[position] for position in anchor_positions(len(watched), MAX_VIDEOS)]
-    of_frames = [*chain.from_iterable(_counts(finder, video, NUM_FRAMES // len(videos)) for video in videos)]
+    of_frames: list[MotionCounts] = []
+    for video in videos:
+        of_frames += _counts(finder, video, NUM_FRAMES // len(videos), _speck_size(sample, video))
     if not of_frames:
         return {}
     total = MotionCounts(*map(sum, zip(*of_frames, strict=True)))
@@ -39,16 +44,23 @@ def check_by_motion(finder: CompactPredictor, watched: list[References]) -> dict
     }
 
 
-def _counts(finder: CompactPredictor, video: References, num_frames: int) -> Iterator[MotionCounts]:
+def _speck_size(sample: LabelledSample, video: References) -> float:
+    """Returns the size below which a mover is far smaller than the labels of its video."""
+    frames = (image for name, image in sample.corrections.items() if input_of(name) == video.input_name)
+    return speck_size(np.array([box for image in frames for box in image.confident_boxes()], float))
+
+
+def _counts(
+    finder: CompactPredictor, video: References, num_frames: int, min_size: float
+) -> Iterator[MotionCounts]:
     frames = video.read()
-    if (scene := StaticScene.of(frames)) is None:
-        return
+    camera = video.camera(frames)
     held_out = [
         frame.picture for frame, is_sampled in zip(frames, video.is_sampled, strict=True) if not is_sampled
     ]
     for picture in (held_out[position] for position in anchor_positions(len(held_out), num_frames)):
-        if motion := scene.motion_in(picture):
-            yield compare_with_motion(finder.objects_in(picture), motion)
+        if motion := camera.motion_in(picture):
+            yield compare_with_motion(finder.objects_in(picture), motion, min_size)
 
 
 def motion_warning(summary: Mapping[str, Any]) -> str:

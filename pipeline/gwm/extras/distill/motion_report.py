@@ -1,10 +1,12 @@
 """Records and pictures what motion has changed in the teacher's labels, for the summary and report.html."""
 
+from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
 from gwm.common.console import counted
 from gwm.config import DistillConfig
+from gwm.extras.distill.corrections import Obstacle
 from gwm.extras.distill.differences import picture_with_boxes
 from gwm.extras.distill.references import input_of
 from gwm.extras.distill.teacher import LabelledSample
@@ -14,6 +16,21 @@ from gwm.report.page import Block, Sample
 
 ADDED_COLOUR = (0, 255, 0)
 REMOVED_COLOUR = (255, 0, 0)
+OBSTACLES: Mapping[Obstacle, str] = {
+    "moving_camera": "the camera moves, or most of the watched view changes",
+    "changing_light": "too few frames have the same light. Files that each have one light avoid that",
+    "few_frames": "there are too few frames for a background",
+    "no_movers": "the camera is static, but nothing stands out from the background. If the objects are slow or faint, "
+    "give examples=",
+}
+
+
+def obstacles_in_words(num_videos: Mapping[Obstacle, int]) -> list[str]:
+    """Returns a sentence for each cause that has kept motion from correcting some videos."""
+    return [
+        f"In {counted(count, 'video')}, the teacher's labels stay as they are, because {OBSTACLES[obstacle]}."
+        for obstacle, count in num_videos.items()
+    ]
 
 
 def motion_record(sample: LabelledSample, config: DistillConfig) -> dict[str, Any]:
@@ -32,6 +49,7 @@ def motion_record(sample: LabelledSample, config: DistillConfig) -> dict[str, An
     return {
         "videos": len(sample.references),
         "static_videos": len(sample.static_videos()),
+        "uncorrected_videos": dict(Counter(sample.obstacles.values())),
         "corrected_frames": len(frames),
         "added_objects": sum(len(image.added) for image in frames.values()),
         "removed_objects": sum(len(image.removed) for image in frames.values()),
@@ -44,14 +62,15 @@ def motion_blocks(output: str, summary: Mapping[str, Any]) -> list[Block]:
     """Returns the report's section on motion, if any video was watched."""
     if not (motion := summary.get("motion")):
         return []
-    if not motion["corrected_frames"]:
-        text = "No video shows anything move before a static camera, so the teacher's labels have stayed as they are."
-    else:
-        text = (
+    sentences = obstacles_in_words(motion.get("uncorrected_videos", {}))
+    if motion["corrected_frames"]:
+        sentences.insert(
+            0,
             f"In {counted(motion['corrected_frames'], 'frame')} of {counted(motion['static_videos'], 'static video')}, "
             f"motion has added {counted(motion['added_objects'], 'object')} to the teacher's (green), and removed "
-            f"{motion['removed_objects']:,} that rest or never move (red)."
+            f"{motion['removed_objects']:,} that rest or never move (red).",
         )
+    text = " ".join(sentences) or "Motion has corrected no frame."
     samples = [
         Sample(name=title, pictures={"added and removed": picture})
         for number, title in enumerate(motion["most_changed"])

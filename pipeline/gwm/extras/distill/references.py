@@ -6,7 +6,9 @@ from typing import NamedTuple
 
 from gwm.common.errors import parsing
 from gwm.formats import ownership
+from gwm.formats.rle import decode_mask
 from gwm.io import storage
+from gwm_model.detector.motion.camera import StaticCamera
 from gwm_model.images import decode_image
 from gwm_model.scene.background import NumberedFrame
 
@@ -37,6 +39,15 @@ class References(NamedTuple):
     is_sampled: Sequence[bool]
     """For each of them, whether the sample has the same frame. The detector has not learned from the others."""
     duration_s: float
+    region_rle: str | None = None
+    """The mask of any region of interest, as hexadecimal RLE."""
+
+    def camera(self, frames: Sequence[NumberedFrame]) -> StaticCamera:
+        """Builds the static scenes from the frames that `read` has returned."""
+        if self.region_rle is None:
+            return StaticCamera.of(frames)
+        region = decode_mask(bytes.fromhex(self.region_rle), *frames[0].picture.shape[:2])
+        return StaticCamera.of(frames, region if region.any() else None)
 
     def read(self) -> list[NumberedFrame]:
         """Reads the frames."""
@@ -51,7 +62,7 @@ class References(NamedTuple):
 
 def write_references(folder: str, videos: Iterable[References]) -> None:
     """Writes the index of a folder of reference frames beside it."""
-    index = {video.input_name: (video.is_sampled, video.duration_s) for video in videos}
+    index = {video.input_name: (video.is_sampled, video.duration_s, video.region_rle) for video in videos}
     ownership.write_json(*posixpath.split(f"{folder}.json"), {"reference_frames": index})
 
 

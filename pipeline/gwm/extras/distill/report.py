@@ -18,7 +18,7 @@ Summary = Mapping[str, Any]
 ROLES = ("teacher", "detector")
 SCORED_ON = {"validation": "validation image", "left_out_examples": "left-out example"}
 """The summary's scores against true boxes, the more reliable first."""
-CLEAR_LOSS = {"validation": 0.04, "left_out_examples": 0.15}
+CLEAR_LOSS = {"validation": 0.04, "left_out_examples": 0.15, "agreement": 0.15}
 """The loss of AP50 beyond which the teacher is clearly better. Left-out examples are few, and are scored early."""
 GROSS_LOSS = 0.5
 """So large a loss of AP50 is clear even on a few left-out objects."""
@@ -91,12 +91,25 @@ def _fault_beside_teacher(summary: Summary) -> str:
         return "The detector has not learned even its examples:"
     if _is_enough(summary, "left_out_examples") or "agreement" not in summary:
         return ""
-    if summary["agreement"]["ap50"] < MIN_AGREEMENT or _has_failed(summary["agreement"]):
+    if _misses_labels(summary["agreement"]) and _is_teacher_nearer(summary["agreement"]):
         return (
             "The detector finds other objects than its teacher in held-out images. Unless the report or validation= "
             "shows that it is right,"
         )
     return ""
+
+
+def _misses_labels(agreement: Mapping[str, Any]) -> bool:
+    return agreement["ap50"] < MIN_AGREEMENT or _has_failed(agreement)
+
+
+def _is_teacher_nearer(agreement: Mapping[str, Any]) -> bool:
+    """Whether the teacher fits the held-out labels clearly better. If nothing has corrected them, they are its own."""
+    if "teacher" not in agreement:
+        return True
+    teacher = agreement["teacher"]
+    gain = max(teacher[name] - agreement[name] for name in ("ap50", "recall"))
+    return gain > CLEAR_LOSS["agreement"] and not _has_failed(teacher)
 
 
 def _is_enough(summary: Summary, key: str) -> bool:
@@ -127,11 +140,24 @@ def _has_failed(scores: Mapping[str, Any]) -> bool:
 
 
 def failure_warning(summary: Summary) -> str:
-    """Returns a warning if the detector fails on true boxes, although no teacher is clearly better."""
+    """Returns a warning if the detector fails on true boxes or corrected labels, and no teacher is clearly better."""
     if not summary.get("teacher") and _has_failed(summary.get("training_examples", {})):
         return "The detector has not learned even its examples: distill anew with more num_steps, or with a teacher."
     key = next((key for key in SCORED_ON if summary.get(key, {}).get("true_objects", 0) >= FEW_OBJECTS), None)
-    if key is None or _fault_beside_teacher(summary) or not _has_failed(scores := summary[key]["detector"]):
+    if _fault_beside_teacher(summary):
+        return ""
+    if (
+        key is None
+        and summary.get("teacher")
+        and "agreement" in summary
+        and _misses_labels(summary["agreement"])
+    ):
+        return (
+            "The detector misses or misplaces many objects that motion shows in held-out images, and its teacher is no "
+            "better. Look at the report, and distill anew with more num_steps, or with boxes on three images in "
+            "examples=."
+        )
+    if key is None or not _has_failed(scores := summary[key]["detector"]):
         return ""
     return (
         f"The detector misses or misplaces most objects of the {SCORED_ON[key]}s, where it has AP50 "
@@ -232,4 +258,6 @@ def _differences(output: str, summary: Summary) -> Block:
         )
     if summary.get("motion", {}).get("corrected_frames"):
         text += " The teacher's boxes include the corrections by motion."
+    if agreement and "teacher" in agreement:
+        text += f" Against these, the teacher's own have AP50 {100 * agreement['teacher']['ap50']:.0f}."
     return Block(title="Where they differ most", text=text, samples=samples)

@@ -1,46 +1,26 @@
-"""Chooses the images and frames that the teacher labels, and copies them into one folder of JPEG files."""
+"""Chooses the images and frames that the teacher labels."""
 
 import math
 import posixpath
 import random
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import NamedTuple
 
-import numpy as np
-
-from gwm.common.console import Progress, printable, say, without_secrets
-from gwm.common.errors import UnitError
-from gwm.config import DistillConfig, FrameSelection
-from gwm.engine.planning import check_size
-from gwm.engine.stage import Stage
+from gwm.common.console import Progress, counted, printable, say, without_secrets
+from gwm.config import DistillConfig
 from gwm.extras.distill.references import (
     MAX_REFERENCES,
     MIN_REFERENCES,
-    REFERENCE_PIXELS,
     REFERENCES_PER_PLACE,
-    References,
-    copy_name,
     input_of,
 )
-from gwm.formats import ownership
 from gwm.inputs.kinds import Source
-from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.sources import Spread, unpacked
-from gwm.io import storage
 from gwm.labels.truth.pictures import Picture
-from gwm.masks.load_chunk import load_stills
-from gwm.media.frames import FrameList, all_frames, channels_last, closing_video
-from gwm.media.video import probe
-from gwm.roi import RegionsOfInterest
-from gwm_model.detector.compact.familiarity import grey_outside
-from gwm_model.images import Image, anchor_positions, as_pixels, downscaled_size, encode_image
-from gwm_model.stills import Downscaler
+from gwm_model.images import anchor_positions
 
-SAMPLE = "sample"
-REFERENCES = "references"
-"""The folders in the work folder with the copies."""
 MAX_LISTED = 1_000_000
 """The sample is drawn from the first so many inputs, whose listing takes a minute or two in a bucket."""
 LISTED_AT_ONCE = 1_000
@@ -48,6 +28,8 @@ CANDIDATES_PER_PLACE = 64
 """So many random inputs are kept for each place of the sample. They stand for the sizes of the folders."""
 SMALL_FOLDERS_SHARE = 1 / 4
 """Up to this share of the places goes to folders that are too small to get one by their size."""
+MOVING_SHARE = 1 / 2
+"""This share of the videos' places goes to frames in which the teacher's flow has found motion."""
 ARCHIVES_OPENED = 32
 MAX_VIDEO_WEIGHT = 40
 """A video's frames are alike, so in training they together count for at most so many images."""
@@ -59,8 +41,12 @@ class Draw(NamedTuple):
     number: int
     source: Source
     num_frames: int
+    """So many frames are spread over it."""
     num_references: int = 0
     """The most reference frames, if it is a video whose motion corrects the labels."""
+    moving_frames: Sequence[int] = ()
+    """The indices of further frames, in which something is known to move."""
+    seed: int = 0
 
     @property
     def name(self) -> str:
@@ -68,13 +54,16 @@ class Draw(NamedTuple):
         return f"input-{self.number:07d}"
 
 
-class Copied(NamedTuple):
-    """What has become of a `Draw`."""
+def one_in_each_span(num_items: int, num_spans: int, generator: random.Random) -> list[int]:
+    """Returns a random position in each of up to so many equal spans.
 
-    titles: dict[str, str]
-    """The name of each image or frame for people, by the name of its copy."""
-    error: str = ""
-    references: References | None = None
+    Equal steps would meet the same hour of every day, in hourly files as in a long recording.
+    """
+    count = min(num_items, num_spans)
+    return [
+        generator.randrange(span * num_items // count, (span + 1) * num_items // count)
+        for span in range(count)
+    ]
 
 
 class _Candidates:
@@ -83,24 +72,19 @@ class _Candidates:
     def __init__(self, max_places: int, seed: int) -> None:
         self.num_inputs = 0
         self._max_places = max_places
-        self._seed = seed
         self._random = random.Random(seed)  # noqa: S311  no secret
-        self._spread = Spread[Source](max_places)
         self._reservoir: list[Source] = []
         self._first_by_folder: list[dict[str, Source]] = []
         """For each depth, the first input below each folder. It stops growing once they outnumber the places."""
         self._last_folder: str | None = None
-        self._has_several_folders = False
 
     def add(self, source: Source) -> None:
         self.num_inputs += 1
-        self._spread.add(source)
         if len(self._reservoir) < CANDIDATES_PER_PLACE * self._max_places:
             self._reservoir.append(source)
         elif (index := self._random.randrange(self.num_inputs)) < len(self._reservoir):
             self._reservoir[index] = source
         if (folder := posixpath.dirname(source.name)) != self._last_folder:
-            self._has_several_folders = self._last_folder is not None
             self._last_folder = folder
             self._note_folders_of(source)
 
@@ -113,14 +97,16 @@ class _Candidates:
 
     def choose(self, num_places: int) -> list[Source]:
         """Returns up to so many inputs, in a random order."""
-        chosen = self._by_folder_size(num_places) if self._has_several_folders else self._spread.chosen()
-        random.Random(self._seed).shuffle(chosen)  # noqa: S311  no secret
-        return chosen[:num_places]
+        chosen = self._by_folder_size(num_places)
+        self._random.shuffle(chosen)
+        return chosen
 
     def _by_folder_size(self, num_places: int) -> list[Source]:
         """Gives each folder its share of the places, and one to those that get none, from the top level down."""
         in_order = sorted(self._reservoir, key=lambda source: posixpath.split(source.name))
-        chosen = [in_order[position] for position in anchor_positions(len(in_order), num_places)]
+        chosen = [
+            in_order[position] for position in one_in_each_span(len(in_order), num_places, self._random)
+        ]
         room = math.ceil(SMALL_FOLDERS_SHARE * num_places)
         for depth, firsts in enumerate(self._first_by_folder):
             present = {_folder_at(depth, source) for source in chosen}
@@ -147,34 +133,92 @@ def _give_up_a_place(chosen: list[Source], depth: int) -> None:
 
 
 def choose_sample(
-    config: DistillConfig, inputs: Iterable[Source], examples: Collection[Picture]
+    config: DistillConfig,
+    inputs: Iterable[Source],
+    examples: Collection[Picture],
+    moving_frames: Sequence[tuple[str, int]] = (),
 ) -> list[Draw]:
-    """Spreads `max_frames` over the inputs that are no examples. Stills and videos get half each, if they can."""
+    """Spreads `max_frames` over the inputs that are no examples. Stills and videos get half each, if they can.
+
+    Some places of the videos go to `moving_frames`, each a video's name and an index, so that rare objects are seen.
+    """
     budget = config.max_frames
     example_urls = {picture.source.url for picture in examples if picture.frame_index is None}
+    moving_names = {name for name, _ in moving_frames}
     all_stills = _Candidates(budget, config.seed)
     all_videos = _Candidates(budget, config.seed)
+    with_motion: dict[str, Source] = {}
+    top_folders: set[str] = set()
     with Progress("listing", unit="inputs") as progress:
         for source in _with_members(config, _first_inputs(inputs, progress)):
-            if source.url not in example_urls:
-                (all_stills if source.kind == "image" else all_videos).add(source)
-    stills = all_stills.choose(budget // 2 if all_videos.num_inputs else budget)
-    num_frames = budget - len(stills)
-    videos = all_videos.choose(num_frames)
-    counts = dict.fromkeys(stills, 1)
-    for rank, video in enumerate(videos):
-        counts[video] = math.ceil((num_frames - rank) / len(videos))
-    in_order = sorted(counts, key=lambda source: source.name)
-    return [Draw(number, source, counts[source]) for number, source in enumerate(in_order)]
+            if source.url in example_urls:
+                continue
+            top_folders.add(_folder_at(0, source))
+            if source.kind == "image":
+                all_stills.add(source)
+            elif source.name in moving_names:
+                with_motion[source.name] = source
+            else:
+                all_videos.add(source)
+    num_videos = all_videos.num_inputs + len(with_motion)
+    stills = all_stills.choose(budget // 2 if num_videos else budget)
+    listed_frames = [(with_motion[name], index) for name, index in moving_frames if name in with_motion]
+    draws = [Draw(0, still, 1) for still in stills]
+    draws += _draws_of_videos(all_videos, listed_frames, budget - len(stills))
+    draws.sort(key=lambda draw: draw.source.name)
+    _say_left_out([draw.source for draw in draws], num_videos, len(top_folders))
+    return [draw._replace(number=number, seed=config.seed) for number, draw in enumerate(draws)]
+
+
+def _draws_of_videos(
+    others: _Candidates, moving_frames: Sequence[tuple[Source, int]], num_places: int
+) -> list[Draw]:
+    """Shares places between frames that are known to move, and frames from all over the videos."""
+    taken = defaultdict[Source, list[int]](list)
+    for position in anchor_positions(len(moving_frames), int(MOVING_SHARE * num_places)):
+        video, index = moving_frames[position]
+        taken[video].append(index)
+    for video in dict.fromkeys(video for video, _ in moving_frames):
+        if video not in taken:
+            others.add(video)
+    num_spread = num_places - sum(map(len, taken.values()))
+    videos = [*others.choose(num_spread), *taken]
+    return [
+        Draw(0, video, math.ceil((num_spread - rank) / len(videos)), moving_frames=taken.get(video, ()))
+        for rank, video in enumerate(videos)
+    ]
+
+
+def _say_left_out(chosen: Sequence[Source], num_videos: int, num_folders: int) -> None:
+    """Warns if the sample has nothing of some videos or top folders, each of which may be a camera."""
+    lacking_videos = num_videos - sum(source.kind != "image" for source in chosen)
+    lacking_folders = num_folders - len({_folder_at(0, source) for source in chosen})
+    parts = [
+        f"{lacking:,} of the {counted(total, kind)}"
+        for lacking, total, kind in (
+            (lacking_videos, num_videos, "video"),
+            (lacking_folders, num_folders, "folder"),
+        )
+        if lacking
+    ]
+    if parts:
+        say(
+            f"gwm: warning: the sample has nothing of {', and of '.join(parts)}. If these are other cameras, the "
+            "detector may fail on them: distill into another output with a max_frames of several for each camera."
+        )
 
 
 def with_references(draws: Sequence[Draw], max_frames: int) -> list[Draw]:
     """Shares the reference frames among the videos. If they are too many for that, only some get any."""
-    videos = [draw for draw in draws if draw.source.kind != "image"]
     budget = max(MAX_REFERENCES, REFERENCES_PER_PLACE * max_frames)
+    num_watched = budget // MIN_REFERENCES
+    videos = [draw for draw in draws if draw.source.kind != "image"]
+    moving = [draw.number for draw in videos if draw.moving_frames]
     watched = {
-        videos[position].number for position in anchor_positions(len(videos), budget // MIN_REFERENCES)
+        moving[position] for position in anchor_positions(len(moving), int(MOVING_SHARE * num_watched))
     }
+    others = [draw.number for draw in videos if draw.number not in watched]
+    watched |= {others[position] for position in anchor_positions(len(others), num_watched - len(watched))}
     count = min(MAX_REFERENCES, budget // max(1, len(watched)))
     return [draw._replace(num_references=count) if draw.number in watched else draw for draw in draws]
 
@@ -212,79 +256,3 @@ def training_weights(names: Iterable[str]) -> dict[str, float]:
     inputs = {name: input_of(name) for name in names}
     num_copies = Counter(inputs.values())
     return {name: min(1.0, MAX_VIDEO_WEIGHT / num_copies[source]) for name, source in inputs.items()}
-
-
-class CopySample(Stage[Draw, Copied]):
-    """The stage that decodes the sample and its reference frames. Outside a region of interest, they become grey."""
-
-    def __init__(
-        self, work_url: str, selection: FrameSelection, side_px: int, examples: Sequence[Picture]
-    ) -> None:
-        self._folder = storage.join(work_url, SAMPLE)
-        self._references_folder = storage.join(work_url, REFERENCES)
-        self._selection = selection
-        self._side_px = side_px
-        self._example_titles = {picture.title for picture in examples}
-        self._regions = RegionsOfInterest.given(selection)
-
-    def work(self, unit: Draw) -> Iterator[Copied]:
-        """Copies an image, or some frames of a video. If that fails, the frames before the fault are kept."""
-        titles: dict[str, str] = {}
-        references = None
-        try:
-            if unit.source.kind == "image":
-                self._copy(unit, Picture(unit.source), self._still(unit.source), titles)
-            else:
-                references = self._copy_frames(unit, titles)
-        except UnitError as error:
-            yield Copied(titles, printable(without_secrets(str(error))))
-        else:
-            yield Copied(titles, references=references)
-
-    def _copy(self, unit: Draw, picture: Picture, image: Image, titles: dict[str, str]) -> None:
-        """Writes an image unless it is an example, and adds it to the titles of its input's copies."""
-        if picture.title not in self._example_titles:
-            name = copy_name(unit.name, len(titles))
-            ownership.write_bytes(storage.join(self._folder, name), encode_image(image), ownership.proven)
-            titles[name] = printable(without_secrets(picture.title))
-
-    def _still(self, source: Source) -> Image:
-        files = FrameList(kind="files", urls=(source.url,))
-        loaded = load_stills(files, self._selection, Downscaler(self._side_px))
-        if error := loaded.errors[0]:
-            raise UnitError(error)
-        return self._watched(as_pixels(loaded.pictures[0]), source, loaded.sizes_px[0])
-
-    def _copy_frames(self, unit: Draw, titles: dict[str, str]) -> References | None:
-        """Copies a video's frames and any reference frames, in one pass."""
-        index = sandboxed(self._selection, probe, unit.source)
-        size_px = index.height_px, index.width_px
-        check_size(unit.source, *size_px, self._selection)
-        selected = index.selected(self._selection)
-        frames = all_frames(unit.source, index)
-        copied_px = downscaled_size(*size_px, self._side_px)
-        sampled = selected[anchor_positions(len(selected), unit.num_frames)].tolist()
-        num_references = min(
-            unit.num_references, max(MIN_REFERENCES, REFERENCE_PIXELS // math.prod(copied_px))
-        )
-        references = selected[anchor_positions(len(selected), num_references)].tolist()
-        with closing_video(self._selection):
-            for number in sorted({*sampled, *references}):
-                (frame,) = frames.pick([number]).read(*copied_px, self._selection, keep_open=True)
-                image = self._watched(channels_last(frame), unit.source, size_px)
-                if number in sampled:
-                    self._copy(unit, Picture(unit.source, number), image, titles)
-                if number in references:
-                    name = copy_name(unit.name, references.index(number))
-                    ownership.write_bytes(
-                        storage.join(self._references_folder, name), encode_image(image), ownership.proven
-                    )
-        if not references:
-            return None
-        duration_s = float(np.ptp(index.at_rate(self._selection.frame_rate).times_s[selected]))
-        is_sampled = [number in sampled for number in references]
-        return References(self._references_folder, unit.name, is_sampled, duration_s)
-
-    def _watched(self, image: Image, source: Source, size_px: tuple[int, int]) -> Image:
-        region = self._regions.watched(source.name, size_px)
-        return image if region is None else grey_outside(image, region)

@@ -1,6 +1,6 @@
 """The teacher's part of a distillation: it is fitted to the examples, and the masks job runs it on the sample."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from gwm.common.console import counted, inform, say
@@ -10,15 +10,18 @@ from gwm.engine.run import Run
 from gwm.engine.workload import Workload
 from gwm.extras.adapt.examples import SIDE_PX, BoxedExamples, fit_instance_head, without_examples
 from gwm.extras.adapt.plan import check_takes_boxes, inputs_of, open_job
-from gwm.extras.distill.corrections import CorrectedImage
+from gwm.extras.distill.copies import REFERENCES, SAMPLE, CopySample
+from gwm.extras.distill.corrections import CorrectedImage, Obstacle
 from gwm.extras.distill.layout import COPIES
+from gwm.extras.distill.moving_frames import moving_frames
 from gwm.extras.distill.plan import DistillPlan
 from gwm.extras.distill.references import References, input_of, read_references, write_references
-from gwm.extras.distill.sample import REFERENCES, SAMPLE, CopySample, choose_sample, with_references
+from gwm.extras.distill.sample import choose_sample, with_references
 from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import MaskRow, mask_rows
 from gwm.formats.model import Model, builtin_segmenter, write_segmenter
+from gwm.formats.objects import ObjectRecord
 from gwm.formats.record import read_record
 from gwm.formats.rle import decode_in_box
 from gwm.io import storage
@@ -58,13 +61,15 @@ class LabelledSample:
     """The reference frames of the videos whose motion is watched, by the names of these inputs."""
     corrections: Mapping[str, CorrectedImage] = field(default_factory=dict)
     """What replaces the teacher's objects in some copies."""
+    obstacles: Mapping[str, Obstacle] = field(default_factory=dict)
+    """Why motion has corrected no frame of some watched videos, by the names of these inputs."""
 
     @property
     def held_out(self) -> set[str]:
-        """The copies of inputs that are kept out of training."""
+        """The copies of inputs that are kept out of training. Watched videos have their share of them."""
         if self.labels is None:
             return {*self.titles}
-        names = sorted(self.titles)
+        names = sorted(self.titles, key=lambda name: (input_of(name) in self.references, name))
         count = min(MAX_HELD_OUT, round(HELD_OUT_SHARE * len(names)))
         return {names[index] for index in anchor_positions(len(names), count)}
 
@@ -89,11 +94,7 @@ class LabelledSample:
     def objects_of(self, row: MaskRow) -> list[Instance]:
         """Decodes the objects of one copy: the corrected ones, or else the teacher's."""
         correction = self.corrections.get(row.source)
-        instances = []
-        for record in correction.objects if correction else row.objects:
-            mask, box = decode_in_box(record.rle, record.size_px)
-            instances.append(Instance(mask, box.left, box.top, record.confidence or 0.0, record.box))
-        return instances
+        return decoded(correction.objects if correction else row.objects)
 
     def label_rule(self) -> LabelRule:
         """Returns how these objects become pseudo-labels. It follows from the teacher's own, before any correction."""
@@ -106,6 +107,15 @@ class LabelledSample:
     def image(self, name: str) -> Image:
         """Reads one copy."""
         return decode_image(storage.read_bytes(storage.join(self.folder, name)))
+
+
+def decoded(records: Iterable[ObjectRecord]) -> list[Instance]:
+    """Decodes the masks of stored objects."""
+    instances = []
+    for record in records:
+        mask, box = decode_in_box(record.rle, record.size_px)
+        instances.append(Instance(mask, box.left, box.top, record.confidence or 0.0, record.box))
+    return instances
 
 
 def existing_teacher(plan: DistillPlan) -> Model | None:
@@ -139,9 +149,9 @@ def obtain_teacher(run: Run, plan: DistillPlan, examples: BoxedExamples | None) 
 
 
 def copy_sample(
-    run: Run, plan: DistillPlan, examples: BoxedExamples | None, side_px: int = 0, tiles: int = 1
+    run: Run, plan: DistillPlan, examples: BoxedExamples | None, teacher: Model | None = None
 ) -> LabelledSample:
-    """Copies the examples and a sample of the inputs, without labels. `side_px` and `tiles` are any teacher's."""
+    """Copies the examples and a sample of the inputs, at the resolution that any teacher needs, without labels."""
     folder = plan.work_url(SAMPLE)
     by_name = {
         f"example-{index:03d}.jpg": image for index, image in enumerate(examples.images if examples else ())
@@ -149,12 +159,14 @@ def copy_sample(
     if not storage.exists(titles_url := plan.work_url("sample.json")):
         # A killed run may have listed other inputs.
         ownership.delete_declared(plan.work_url(), COPIES)
-        side_px = max(SIDE_PX, side_px, examples.longest_side_px() if examples else 0)
+        tiles = _tiles_of(teacher, plan) if teacher else 1
+        teachers_px = teacher.inputs.downscaled_side_px(tiles) if teacher else 0
+        side_px = max(SIDE_PX, teachers_px, examples.longest_side_px() if examples else 0)
         for name, example in by_name.items():
             ownership.write_bytes(
                 storage.join(folder, name), encode_image(as_pixels(example.image)), ownership.proven
             )
-        titles, references = _copy_inputs(run, plan, plan.sample_size(tiles), side_px, examples)
+        titles, references = _copy_inputs(run, plan, plan.sample_size(tiles), side_px, examples, teacher)
         if plan.uses_motion:
             write_references(plan.work_url(REFERENCES), references)
         ownership.write_json(plan.work_url(), "sample.json", titles)
@@ -169,19 +181,22 @@ def copy_sample(
     )
 
 
+def _tiles_of(teacher: Model, plan: DistillPlan) -> int:
+    return plan.config.tiles or teacher.default_tiles
+
+
 def label_sample(
     run: Run, plan: DistillPlan, teacher: Model, examples: BoxedExamples | None
 ) -> LabelledSample:
     """Samples the inputs and lets the teacher label them. It labels the examples too, for their masks."""
-    tiles = plan.config.tiles or teacher.default_tiles
-    sample = copy_sample(run, plan, examples, teacher.inputs.downscaled_side_px(tiles), tiles)
+    sample = copy_sample(run, plan, examples, teacher)
     config = SegmentConfig(
         images=sample.folder,
         output=ownership.mark_nested(plan.work_url("labels")),
         model=teacher.url,
         # Crop refinement changes only the foreground mask.
         refine=RefineConfig(method="photo_decoder", crop_refinement=False),
-        tiles=tiles,
+        tiles=_tiles_of(teacher, plan),
         write_objects=True,
         min_confidence=BACKGROUND_CONFIDENCE,
         write_files=False,
@@ -201,18 +216,24 @@ def label_sample(
 
 
 def _copy_inputs(
-    run: Run, plan: DistillPlan, size: int, side_px: int, examples: BoxedExamples | None
+    run: Run,
+    plan: DistillPlan,
+    size: int,
+    side_px: int,
+    examples: BoxedExamples | None,
+    teacher: Model | None,
 ) -> tuple[dict[str, str], list[References]]:
     """Copies a sample of the inputs; returns their titles and reference frames. Raises GwmError if none can be read."""
     config = replace(plan.config, max_frames=size)
     labelled = examples.inputs if examples else []
     purpose = "for the teacher to label" if config.use_teacher else "to calibrate the detector on"
     inform(f"gwm: choosing up to {config.max_frames:,} images and frames {purpose}.")
-    draws = choose_sample(config, inputs_of(config), labelled)
+    moving = moving_frames(teacher, size) if teacher and plan.uses_motion else []
+    draws = choose_sample(config, inputs_of(config), labelled, moving)
     if plan.uses_motion:
         draws = with_references(draws, config.max_frames)
     stage = CopySample(plan.work_url(), config.decode, side_px, labelled)
-    workload = Workload.of_images(sum(draw.num_frames for draw in draws))
+    workload = Workload.of_images(sum(draw.num_frames + len(draw.moving_frames) for draw in draws))
     titles: dict[str, str] = {}
     references = []
     errors = []

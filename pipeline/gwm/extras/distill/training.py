@@ -5,13 +5,13 @@ import time
 from collections.abc import Iterator, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, replace
-from functools import lru_cache
 from typing import NamedTuple
 
 import torch
 
 from gwm.common.console import counted, inform
 from gwm.common.errors import GwmError
+from gwm.common.once import Once
 from gwm.config import TrainConfig
 from gwm.engine.resources import torch_device, with_devices
 from gwm.engine.run import Run
@@ -115,7 +115,7 @@ class DetectorRank(StepLoop):
         pieces, examples, left_out, *_ = job.data
         piece_px = min(PIECE_PX, round(SPARE_RESOLUTION * pieces.pyramid.side_px))
         num_cached = CACHED_PIXELS // piece_px**2
-        self._read = lru_cache(num_cached)(pieces.read)
+        self._read = Once(pieces.read, num_cached)
         self._caches_all = len(pieces.entries_of(pieces.entries)) <= num_cached
         self._early_sampler = self._sampler({*examples} - {*left_out})
         self._late_sampler = self._sampler({*examples})

@@ -14,9 +14,10 @@ import pytest
 from gwm.config import DistillConfig, FrameSelection
 from gwm.extras.adapt import example_images
 from gwm.extras.distill import sample
+from gwm.extras.distill.copies import CopySample
 from gwm.extras.distill.differences import marked_boxes
 from gwm.extras.distill.report import failure_warning, keep_teacher_warning
-from gwm.extras.distill.sample import CopySample, Draw, choose_sample, training_weights
+from gwm.extras.distill.sample import Draw, choose_sample, training_weights
 from gwm.formats.rle import decode_in_box, encode_mask
 from gwm.inputs.kinds import Source
 from gwm.labels.truth.pictures import Picture, image_at
