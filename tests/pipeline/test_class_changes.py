@@ -26,10 +26,12 @@ from tests.pipeline.extras.export.test_labels import FAR, NEAR, SIZE, Masks, dra
 CLASSES = {name: Category(number, name) for number, name in enumerate("abc", 1)}
 
 
-def tracked(folder: Path, names: str, rate: float, **options: Any) -> list[tuple[list[int], list[str]]]:
+def tracked(
+    folder: Path, names: str, rate: float, *, looks_alike: bool = False, **options: Any
+) -> list[tuple[list[int], list[str]]]:
     """Tracks a resting object that has these classes in turn, and one of class c that appears in the last frames.
 
-    Returns each frame's track IDs and their classes.
+    Each class has its own colour, unless all look alike. Returns each frame's track IDs and their classes.
     """
     rows = []
     for frame, name in enumerate(names):
@@ -38,18 +40,19 @@ def tracked(folder: Path, names: str, rate: float, **options: Any) -> list[tuple
     Masks(folder, rows[:7], rows[7:], model_classes=json.dumps([*CLASSES.values()]))
     output = Dataset.read(str(folder / "masks"), kind="masks")
     tables = [output.read_shard(unit) for unit in ("u0", "u1")]
-    pixels = np.zeros((*SIZE, 3), np.uint8)
-    frames = [
-        (frame / rate, as_detections(objects, pixels, SIZE))
-        for table in tables
-        for frame, objects in head_objects(table).items()
-    ]
+    detections = {}
+    for table in tables:
+        for frame, objects in head_objects(table).items():
+            pixels = np.full((*SIZE, 3), 90, np.uint8)
+            pixels[:18, :, 0] = 90 if looks_alike else 60 * CLASSES[names[frame]].id
+            detections[frame] = as_detections(objects, pixels, SIZE)
+    frames = [(frame / rate, of_frame) for frame, of_frame in detections.items()]
     settings = LinkSettings(step_s=1 / rate, max_hidden_s=4, min_length_s=0.1, has_whole_objects=True)
     settings = replace(settings, **options)
     linked_ids = link(frames, settings)
     classes = TrackClasses()
     for table in tables:
-        classes.add_shard(table, linked_ids)
+        classes.add_shard(table, detections, linked_ids)
     ids = classes.final_ids(settings)
     tables = [classes.with_track_classes(with_track_ids(table, ids, output), output) for table in tables]
     return [(row.object_ids, row.object_track_classes) for table in tables for row in mask_rows(table)]
@@ -76,6 +79,16 @@ def test_flicker_ends_no_track(
     names: str, rate: float, options: dict[str, Any], ids: str, tmp_path: Path
 ) -> None:
     assert "".join(str(of_frame[0]) for of_frame, _ in tracked(tmp_path, names, rate, **options)) == ids
+
+
+@pytest.mark.parametrize(
+    "names",
+    ["b" * 3 + "a" * 15 + "b" * 3, ("a" * 55 + "b" * 25) * 2, "a" * 10 + "b" * 6 + "c" * 6 + "a" * 12],
+    ids=["while it enters and leaves", "for five seconds", "in two ways"],
+)
+def test_an_object_that_is_only_misnamed_counts_once(names: str, tmp_path: Path) -> None:
+    frames = tracked(tmp_path, names, rate=5, looks_alike=True)
+    assert {(ids[0], classes[0]) for ids, classes in frames} == {(1, "a")}
 
 
 @pytest.mark.parametrize(("recorded", "coco_id", "yolo_index"), [("3", 3, 3), ("0", 0, 0), (None, 1, 0)])

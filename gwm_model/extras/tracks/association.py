@@ -11,7 +11,7 @@ import numpy as np
 from scipy.sparse import csr_matrix
 from scipy.sparse.csgraph import min_weight_full_bipartite_matching
 
-from gwm_model.extras.tracks.joins import CONSECUTIVE_STEPS, MAX_COST, join_costs
+from gwm_model.extras.tracks.joins import CONSECUTIVE_STEPS, MAX_COST, are_other_objects, join_costs
 from gwm_model.extras.tracks.window import MOTION_S, Track, Window
 from gwm_model.postprocessing.boxes import centre, ious, padded, size
 
@@ -107,6 +107,9 @@ def _candidate_costs(
         may_follow = (gaps_s > 0) & (gaps_s < max_gap_s) & is_new
         reachable = np.flatnonzero(may_follow.any(0))
         costs = join_costs(ends.take(batch), starts.take(reachable), window.settings.step_s, window.tempo)
+        costs += MAX_COST * are_other_objects(
+            ends.take(batch), starts.take(reachable), window.settings.step_s, window.frame_px
+        )
         for i, j in np.argwhere(may_follow[:, reachable] & (costs < max_cost)):
             candidates[int(batch[i]), int(reachable[j])] = float(costs[i, j])
     return candidates

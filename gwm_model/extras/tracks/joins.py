@@ -27,6 +27,12 @@ MAX_COST = 4.0
 """Two tracklets whose join costs more are different objects."""
 CONSECUTIVE_STEPS = 1.5
 """Two frames are consecutive if they are less than this many usual frame intervals apart."""
+MIN_HEADING_SPEED = 1.0
+"""An object has a direction if it moves by this many sizes a second. Below that, jitter decides."""
+OPPOSITE_COSINE = -0.5
+"""Two directions with a lower cosine are opposite."""
+LEAVING_DISTANCE = 0.6
+"""An object leaves if its centre is outside the frame after at most this many sizes in its direction."""
 
 ENDPOINT = np.dtype(
     [
@@ -107,3 +113,36 @@ def join_costs(ends: np.ndarray, starts: np.ndarray, step_s: float, tempo: float
     # Overlapping boxes of consecutive frames can therefore always be joined.
     capped_costs = np.minimum(costs, MAX_COST - 0.2 * overlap)
     return np.asarray(np.where(is_consecutive & (overlap > 0.4), capped_costs, costs))
+
+
+def are_other_objects(
+    ends: np.ndarray, starts: np.ndarray, step_s: float, frame_px: tuple[int, int] | None
+) -> np.ndarray:
+    """Marks each end (row) that a start (column) cannot continue, however near and alike the two are.
+
+    The first object has left the frame, or the second has just entered it, or it moves the other way.
+    """
+    overlaps = intersections(ends["box"], starts["box"]) > 0
+    ends = ends[:, None]
+    gap_s = starts["time_s"] - ends["time_s"]
+    is_seen_turning = overlaps & (gap_s < CONSECUTIVE_STEPS * step_s)
+    cosine = np.vecdot(_heading(ends), _heading(starts))
+    are_other = cosine < OPPOSITE_COSINE
+    if frame_px is not None:
+        are_other |= _is_outside_after(ends, gap_s, frame_px) | _is_outside_after(starts, -gap_s, frame_px)
+    return np.asarray(are_other & ~is_seen_turning)
+
+
+def _heading(endpoints: np.ndarray) -> np.ndarray:
+    """Returns the unit vector of each object's direction, or zeros if it is too slow to have one."""
+    speed_px = np.linalg.norm(endpoints["velocity"], axis=-1)
+    has_heading = speed_px > MIN_HEADING_SPEED * endpoints["size"]
+    return np.asarray(endpoints["velocity"] * (has_heading / (speed_px + 1e-9))[..., None])
+
+
+def _is_outside_after(endpoints: np.ndarray, time_s: np.ndarray, frame_px: tuple[int, int]) -> np.ndarray:
+    """Marks the objects near a border that are beyond it after some time, which is negative for the past."""
+    reach_px = LEAVING_DISTANCE * endpoints["size"]
+    distance_px = np.clip(np.linalg.norm(endpoints["velocity"], axis=-1) * time_s, -reach_px, reach_px)
+    position = endpoints["position"] + _heading(endpoints) * distance_px[..., None]
+    return np.asarray(((position < 0) | (position > frame_px[::-1])).any(-1))

@@ -5,8 +5,8 @@ only the tails of their tracks are kept. A `Track` is a list of rows in the wind
 """
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import count
+from collections.abc import Container, Iterable, Iterator, Sequence
+from itertools import accumulate, count, groupby
 
 import numpy as np
 
@@ -47,15 +47,27 @@ SHORT_TRACKLET_S = 0.2
 """Shorter tracklets sit out the long-gap passes, in which they would lead tracks astray, and are joined afterwards."""
 
 
-def link(frames: Iterable[Frame], settings: LinkSettings) -> Iterator[list[int]]:
+def link(
+    frames: Iterable[Frame], settings: LinkSettings, shot_starts: Container[int] = ()
+) -> Iterator[list[int]]:
     """Yields, for each frame, the track ID of each of its detections.
 
     IDs count from 1 in the order in which the objects appear. Parts of one object share its ID, and 0 means no track.
+    All tracks end before the frames whose positions are in `shot_starts`.
     """
+    new_ids = count(1)
+    shot_numbers = accumulate(position in shot_starts for position in count())
+    for _, shot in groupby(frames, key=lambda _: next(shot_numbers)):
+        yield from _link_shot(shot, settings, new_ids)
+
+
+def _link_shot(
+    frames: Iterable[Frame], settings: LinkSettings, new_ids: Iterator[int]
+) -> Iterator[list[int]]:
+    """Yields the track IDs of frames without a cut between them, window by window."""
     window_frames = int(np.clip(WINDOW_S / settings.step_s, MIN_WINDOW_FRAMES, MAX_WINDOW_FRAMES))
     pending: list[Frame] = []
     tails: dict[int, TrackTail] = {}
-    new_ids = count(1)
     last_time_s = -math.inf
     num_detections = 0
     for time_s, detections in frames:

@@ -31,6 +31,8 @@ class LinkSettings:
     num_objects: int | None = None
     has_whole_objects: bool = False
     """Whether each detection is a whole object, as those of the instance head are, so that none is part of another."""
+    size_px: tuple[int, int] | None = None
+    """The frames' height and width, by which an object is seen to leave. Only whole objects are measured in them."""
 
 
 class TrackTail(NamedTuple):
@@ -63,6 +65,8 @@ class Window:
         }
         """The IDs of the earlier tracks, by their first rows."""
 
+        self.frame_px = settings.size_px if settings.has_whole_objects else None
+        """The frames' height and width in the boxes' pixels, if they are known."""
         self.tempo = 1.0
         """How many times faster than pedestrians the objects move. Built-in durations shrink by it, options do not."""
         self.merged_into: dict[int, int] = {}

@@ -7,15 +7,17 @@ import numpy as np
 import pytest
 
 from gwm_model.detector.compact.calibration import threshold_without_examples
+from gwm_model.detector.compact.familiarity import grey_outside
 from gwm_model.detector.compact.labels import IGNORED_CONFIDENCE, LabelRule, boxes_of
 from gwm_model.detector.metrics import ImageComparison
+from gwm_model.detector.motion.camera import StaticCamera
 from gwm_model.detector.motion.check import MotionCounts, compare_with_motion
-from gwm_model.detector.motion.labels import corrected, relabelled
+from gwm_model.detector.motion.labels import corrected, relabelled, without_specks
 from gwm_model.detector.motion.scene import FrameMotion, StaticScene
 from gwm_model.detector.objects import Box, Instance
 from gwm_model.postprocessing.boxes import ious
 from gwm_model.scene.background import NumberedFrame
-from tests.street import PAINT, WALKER_PX, street, walkers
+from tests.street import PAINT, SIZE_PX, WALKER_PX, street, walkers
 
 NUM_FRAMES = 48
 Filming = Callable[[int], np.ndarray]
@@ -82,6 +84,88 @@ def test_objects_that_touch_keep_the_teachers_labels(motion: FrameMotion) -> Non
     thirds = [Box(left, top, left + 5, bottom), Box(right - 5, top, right, bottom)]
     correction = corrected([found(box, 0.8) for box in thirds], motion, is_short_clip=False)
     assert are_at([*correction.objects], [*thirds, other])
+
+
+def test_a_mover_around_one_label_confirms_it_and_adds_no_second_box(motion: FrameMotion) -> None:
+    (left, top, _, bottom), other = walkers(20)
+    without_shadow = Box(left + 1, top, left + 6, bottom)
+    correction = corrected([found(without_shadow, 0.4)], motion, is_short_clip=False)
+    assert [(each.box, each.confidence) for each in correction.confirmed] == [(without_shadow, 1)]
+    assert are_at([*correction.objects], [without_shadow, other])
+
+
+def test_movers_far_smaller_than_the_confirmed_objects_are_not_added() -> None:
+    def film(time: int) -> np.ndarray:
+        return cv2.circle(street(time), (20 + 2 * time, 20), 1, (255, 255, 0), -1)
+
+    scene = scene_of(film)
+    times = 4, 10, 20, 31
+    frames = [
+        corrected([found(walkers(time)[0], 0.9)], scene.motion_in(film(time)), is_short_clip=False)
+        for time in times
+    ]
+    assert [len(frame.added) for frame in frames] == [2] * 4
+    for time, frame in zip(times, without_specks(frames), strict=True):
+        assert are_at([*frame.objects], walkers(time))
+
+
+@pytest.mark.parametrize("zoom", [4, 10])
+def test_a_larger_copy_of_a_video_has_no_more_movers(zoom: int) -> None:
+    def film(time: int) -> np.ndarray:
+        frame = cv2.resize(street(time), None, fx=4, fy=4)
+        frame[40, 20 + 9 * time] += 110  # a speck of one pixel
+        return cv2.resize(frame, None, fx=zoom / 4, fy=zoom / 4)
+
+    scene = StaticScene.of([NumberedFrame(film(time), time) for time in range(0, 15, 3)])
+    movers = [mover.instance for mover in scene.motion_in(film(20)).movers]
+    assert are_at(movers, [Box(*(zoom * edge for edge in box)) for box in walkers(20)])
+
+
+def camera_of(film: Filming, region: np.ndarray | None = None) -> StaticCamera:
+    return StaticCamera.of([NumberedFrame(film(time), time) for time in range(0, NUM_FRAMES, 3)], region)
+
+
+def seen_through(region: np.ndarray, film: Filming) -> Filming:
+    return lambda time: grey_outside(film(time), region)
+
+
+BAND = np.zeros(SIZE_PX, bool)
+BAND[36:70] = True
+"""A region of interest with a quarter of the frame, and one of the walkers."""
+
+
+def test_a_region_has_the_movers_of_the_whole_frame() -> None:
+    film = seen_through(BAND, street)
+    motion = camera_of(film, BAND).motion_in(film(20))
+    assert are_at([*corrected([], motion, is_short_clip=False).added], walkers(20)[:1])
+
+
+def test_a_region_hides_neither_a_moving_camera_nor_a_change_of_light() -> None:
+    panning = seen_through(BAND, lambda time: np.roll(street(time), 5 * time, axis=1))
+    assert camera_of(panning, BAND).obstacle == "moving_camera"
+    assert camera_of(seen_through(BAND, street), BAND).motion_in(grey_outside(street(20) // 4, BAND)) is None
+
+
+def in_infrared(frame: np.ndarray) -> np.ndarray:
+    return np.repeat(255 - frame[..., :1], 3, 2)
+
+
+@pytest.mark.parametrize("at_night", [lambda frame: frame // 4, in_infrared], ids=["dark", "infrared"])
+def test_day_and_night_each_have_their_background(at_night: Callable[[np.ndarray], np.ndarray]) -> None:
+    def film(time: int) -> np.ndarray:
+        return at_night(street(time)) if time > 26 else cv2.add(street(time), (20, 10, 0, 0))
+
+    camera = camera_of(film)
+    for time in (10, 40):
+        assert are_at(
+            [*corrected([], camera.motion_in(film(time)), is_short_clip=False).added], walkers(time)
+        )
+
+
+def test_a_video_without_a_scene_has_its_true_cause() -> None:
+    frames = [NumberedFrame(street(time) // (1 + time // 2) ** 2, time) for time in range(6)]
+    assert StaticCamera.of(frames).obstacle == "changing_light"
+    assert StaticCamera.of(frames[:2]).obstacle == "few_frames"
 
 
 def test_a_trembling_camera_and_a_change_of_exposure_keep_the_movers() -> None:

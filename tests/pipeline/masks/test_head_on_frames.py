@@ -33,6 +33,7 @@ from gwm_model.detector.decoding.merging import HeadViews
 from gwm_model.detector.interface import DecodingRequest
 from gwm_model.detector.objects import Instance
 from tests.pipeline.extras.serve.test_objects_of_models import tiny_segmenter
+from tests.street import street
 
 SIZE, NUM_FRAMES = (96, 144), 8
 Segment = Callable[..., list[MaskRow]]
@@ -162,12 +163,40 @@ def test_a_rerun_restores_the_objects_that_an_earlier_version_set_aside(
         patch.setattr("gwm.extras.recordings.tracks.stages.with_track_ids", as_before)
         assert segment()[3].object_ids == [1, 2]
     (done,) = (tmp_path / "out/tracks").glob("*-all")
-    done.rename(str(done).removesuffix("-all"))
+    done.rename(str(done).removesuffix("-v2-all"))
     restored = segment()
     assert restored[3].object_ids == [1, 2, 0]
     assert restored[3].object_boxes[2] == pytest.approx([110, 60, 129, 81], abs=1)
     assert "options that this run lacks" not in capsys.readouterr().err
     assert verify(f"{tmp_path}/out") == []
+
+
+def test_tracks_of_an_earlier_linker_stay_until_the_advised_option_renews_them(
+    segment: Segment, tmp_path: Path, capsys: Any
+) -> None:
+    segment()
+    (done,) = (tmp_path / "out/tracks").glob("*-all")
+    earlier = done.rename(str(done).replace("-v2", ""))
+    assert "earlier version" not in capsys.readouterr().err
+    segment()
+    assert earlier.exists()
+    assert "such as tracks.max_hidden_s=4.1." in capsys.readouterr().err
+    segment("tracks.max_hidden_s=4.1")
+    assert not earlier.exists()
+    assert "earlier version" not in capsys.readouterr().err
+
+
+def test_no_track_spans_a_cut_and_videos_csv_counts_them(segment: Segment, tmp_path: Path) -> None:
+    frames = np.stack([street(0, seed=number // 4) for number in range(NUM_FRAMES)]) // 2
+    frames[:4, ..., 1] += 40
+    frames[4:, ..., 2] += 40
+    frames[:, 10:20, 10:30, 0] = 255
+    (tmp_path / "in/clip.mp4").unlink()
+    write_video(tmp_path / "in/clip.mp4", frames)
+    assert [row.object_ids for row in segment()] == [[1]] * 4 + [[2]] * 4
+    (row,) = exported_rows(tmp_path, "videos.csv", "zones=0,0,80,50;100,0,150,50")
+    assert (row["objects"], row["in_1"], row["in_2"]) == ("2", "2", "0")
+    assert [row.object_ids for row in segment("tracks.num_objects=1")] == [[1]] * 8
 
 
 def test_events_follow_the_tracks_in_the_region_of_interest(segment: Segment, tmp_path: Path) -> None:

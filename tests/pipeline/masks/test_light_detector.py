@@ -9,10 +9,11 @@ import torch
 
 import gwm
 from gwm.config import DecodeLimits
+from gwm.extras.recordings.tracks import stages
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import MaskRow, mask_rows
 from gwm.inputs.kinds import Source
-from gwm.media.frames import FrameList, channels_last, probed_frames
+from gwm.media.frames import channels_last, probed_frames
 from gwm_model.detector.appearance import DESCRIPTOR_LENGTH, appearance_descriptors, appearances_of
 from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.compact.network import CompactNetwork
@@ -45,7 +46,7 @@ def test_frames_get_the_objects_of_gwm_load_and_are_tracked_by_their_stored_appe
     model: Path, make_video: Callable[..., Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     video = make_video(num_frames=6)
-    monkeypatch.delattr(FrameList, "stream")  # by which tracking would decode
+    monkeypatch.delattr(stages, "as_detections")  # which needs the pixels of every frame
 
     def segment(**tracks: float) -> list[MaskRow]:
         options = {

@@ -59,11 +59,12 @@ def one_in_each_span(num_items: int, num_spans: int, generator: random.Random) -
 
     Equal steps would meet the same hour of every day, in hourly files as in a long recording.
     """
+    return [generator.choice(span) for span in _spans(num_items, num_spans)]
+
+
+def _spans(num_items: int, num_spans: int) -> list[range]:
     count = min(num_items, num_spans)
-    return [
-        generator.randrange(span * num_items // count, (span + 1) * num_items // count)
-        for span in range(count)
-    ]
+    return [range(span * num_items // count, (span + 1) * num_items // count) for span in range(count)]
 
 
 class _Candidates:
@@ -101,11 +102,23 @@ class _Candidates:
         self._random.shuffle(chosen)
         return chosen
 
+    @property
+    def _camera_depth(self) -> int:
+        """The depth of the folders that may be cameras: the first at which there are several."""
+        depths = (depth for depth, folders in enumerate(self._first_by_folder) if len(folders) > 1)
+        return next(depths, 0)
+
+    def _drawn_from(self, span: Sequence[Source]) -> Source:
+        """Draws an input of the camera in a span's middle. So cameras get even shares, and hours are left to chance."""
+        depth = self._camera_depth
+        camera = _folder_at(depth, span[len(span) // 2])
+        return self._random.choice([source for source in span if _folder_at(depth, source) == camera])
+
     def _by_folder_size(self, num_places: int) -> list[Source]:
         """Gives each folder its share of the places, and one to those that get none, from the top level down."""
         in_order = sorted(self._reservoir, key=lambda source: posixpath.split(source.name))
         chosen = [
-            in_order[position] for position in one_in_each_span(len(in_order), num_places, self._random)
+            self._drawn_from(in_order[span.start : span.stop]) for span in _spans(len(in_order), num_places)
         ]
         room = math.ceil(SMALL_FOLDERS_SHARE * num_places)
         for depth, firsts in enumerate(self._first_by_folder):

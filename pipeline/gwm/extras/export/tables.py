@@ -75,9 +75,10 @@ class Table(NamedTuple):
             text.detach()  # flushes the text, and leaves the file open
 
 
-def count_column(class_name: str, zone: str | None = None) -> str:
-    """Returns the name of the column that counts the objects of a class, in the whole frame or in a zone."""
-    return f"objects_{class_name}" if zone is None else f"in_{zone}_{class_name}"
+def count_column(class_name: str | None, zone: str | None = None) -> str:
+    """Returns the name of the column that counts the objects of a class or of all, in the whole frame or in a zone."""
+    of_all = "objects" if zone is None else f"in_{zone}"
+    return of_all if class_name is None else f"{of_all}_{class_name}"
 
 
 def _csv_cell(column: str, value: object, config: ExportConfig) -> object:

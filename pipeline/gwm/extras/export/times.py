@@ -15,6 +15,7 @@ import pyarrow as pa
 from gwm.common.console import Progress, printable, say, say_once
 from gwm.common.errors import GwmError
 from gwm.config import ExportConfig
+from gwm.extras.export.objects import object_columns
 from gwm.extras.export.shards import CheckedExport, NoTracksError, has_min_quality, mask_dataset, why_left_out
 from gwm.extras.export.tables import FLOAT, INTEGER, TEXT, Row, Table, count_column
 from gwm.extras.export.track_rows import (
@@ -141,8 +142,9 @@ def videos_table(videos: ExportedVideos) -> Table:
         **CLOCK_COLUMNS,
         "reason": TEXT,
     }
-    for zone in (None, *videos.zone_names()):
-        columns |= {count_column(name, zone): INTEGER for name in videos.class_names}
+    zones = None, *videos.zone_names()
+    columns |= {count_column(name, zone): INTEGER for zone in zones for name in videos.class_names}
+    columns |= {count_column(None, zone): INTEGER for zone in zones}
     return Table(pa.schema(columns), (_video_row(videos, name) for name in videos.statuses))
 
 
@@ -168,11 +170,11 @@ def _video_row(videos: ExportedVideos, name: str) -> Row:
 
 
 def _track_counts(videos: ExportedVideos, video: VideoMasks) -> Row:
-    """Counts a video's tracks of each class, in the whole frame and in each zone; returns the numbers by column.
+    """Counts a video's tracks, in all and by class, in the whole frame and in each zone; returns them by column.
 
-    The result is empty if the model has no classes. So it is if the video is not tracked yet, which is reported.
+    The result is empty if the masks have no separate objects, or if the video is not tracked yet, which is reported.
     """
-    if not videos.class_names:
+    if not object_columns(mask_dataset(videos.config)):
         return {}
     zones = videos.zones_of(video)
     try:
@@ -183,7 +185,7 @@ def _track_counts(videos: ExportedVideos, video: VideoMasks) -> Row:
     return {
         count_column(class_name, zone): num_tracks[class_name, zone]
         for zone in (None, *zones)
-        for class_name in videos.class_names
+        for class_name in (None, *videos.class_names)
     }
 
 
@@ -272,7 +274,7 @@ def objects_table(videos: ExportedVideos) -> Table:
                 videos.counts["objects"] += 1
                 yield {
                     **_object_row(sums, videos.start_times[video.name], unit),
-                    **{f"entries_{zone}": sums.zone_entries[zone] for zone in zones},
+                    **{f"entries_{zone}": sums.passages.entries[zone] for zone in zones},
                     **{f"seconds_{zone}": round(sums.zone_seconds[zone], 3) for zone in zones},
                 }
 

@@ -20,6 +20,7 @@ import cv2
 from gwm.common.console import printable, say_once
 from gwm.config import ExportConfig
 from gwm.extras.export.objects import object_columns
+from gwm.extras.export.passages import Passages, pixel_of
 from gwm.extras.export.shards import has_min_object_score, has_min_quality, mask_dataset, no_tracks_error
 from gwm.extras.export.tables import Row
 from gwm.extras.recordings.events import rows_without_breaks
@@ -95,20 +96,26 @@ def _suggest_num_objects(video_name: str, frames_by_num_objects: Counter[int], *
 
 def count_tracks(
     video: VideoMasks, config: ExportConfig, zones: Mapping[str, Mask]
-) -> Counter[tuple[str, str | None]]:
-    """Counts a video's tracks by their class and each zone that they were in. The zone None is the whole frame."""
-    visits: set[tuple[int, str, str | None]] = set()
+) -> Counter[tuple[str | None, str | None]]:
+    """Counts a video's tracks by their class and each zone that they have entered.
+
+    The class None stands for all classes, and the zone None for the whole frame.
+    """
+    classes: dict[int, str | None] = {}
+    passages = defaultdict[int, Passages](Passages)
     for frames in _read_frames(video, object_columns(mask_dataset(config)), config, Counter()):
         for frame in frames:
-            visits.update(
-                (track_id, record.track_class, None) for track_id, record in frame["objects"].items()
-            )
+            classes |= {track_id: record.track_class for track_id, record in frame["objects"].items()}
         if zones:  # only these need the masks decoded
             for visible in _observe_in_sandbox(video, frames, config):
                 for track_id, observation in visible.items():
-                    class_name = observation["class"]
-                    visits.update((track_id, class_name, zone) for zone in zones_at(observation, zones))
-    return Counter((class_name, zone) for _, class_name, zone in visits)
+                    passages[track_id].add(observation, zones)
+    return Counter(
+        (class_name, zone)
+        for track_id, own_class in classes.items()
+        for class_name in {None, own_class}
+        for zone in (None, *passages[track_id].entries)
+    )
 
 
 class _GapFiller:
@@ -327,9 +334,7 @@ def zones_at(row: Row, zones: Mapping[str, Mask]) -> list[str]:
     """
     if row.get("hidden"):
         return []
-    y = int(row["y"] + 0.5)
-    x = int(row["x"] + 0.5)
-    return sorted(name for name, mask in zones.items() if mask[y, x])
+    return sorted(name for name, mask in zones.items() if mask[pixel_of(row)])
 
 
 @dataclass(slots=True, kw_only=True)
@@ -344,17 +349,14 @@ class TrackSums:
     visible_s: float = 0.0
     num_frames: int = 0
     total_area_px: int = 0
-    current_zones: Sequence[str] = ()
-    zone_entries: Counter[str] = field(default_factory=Counter)
-    """How often the object has entered each zone. To begin in a zone counts as an entry."""
+    passages: Passages = field(default_factory=Passages)
     zone_seconds: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
     """For how long it was visible in each zone."""
 
-    def add(self, row: Row, zones: Sequence[str]) -> None:
-        """Adds the object's next row, in which it is in these zones. A step of MIN_PATH_STEP sets a new waypoint."""
-        self.zone_entries.update(zone for zone in zones if zone not in self.current_zones)
-        self.current_zones = zones
-        for zone in zones:
+    def add(self, row: Row, zones: Mapping[str, Mask]) -> None:
+        """Adds the object's next row. A step of MIN_PATH_STEP sets a new waypoint."""
+        self.passages.add(row, zones)
+        for zone in zones_at(row, zones):
             self.zone_seconds[zone] += row["duration_s"]
         self.last = row
         self.visible_s += row["duration_s"]
@@ -379,5 +381,5 @@ def track_sums(rows: Iterable[Row], zones: Mapping[str, Mask]) -> dict[int, Trac
         track_id = row["object_id"]
         if track_id not in sums_by_track:
             sums_by_track[track_id] = TrackSums(first=row, last=row, waypoint=row)
-        sums_by_track[track_id].add(row, zones_at(row, zones))
+        sums_by_track[track_id].add(row, zones)
     return dict(sorted(sums_by_track.items()))

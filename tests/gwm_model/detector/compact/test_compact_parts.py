@@ -20,6 +20,7 @@ from gwm_model.detector.compact.pieces import PIECE_PX, pieces_of, resized
 from gwm_model.detector.compact.sampling import CropSampler, PieceEntry
 from gwm_model.detector.compact.scale import Pyramid, choose_pyramid
 from gwm_model.detector.compact.training import make_optimizer, train_step
+from gwm_model.detector.compact.workers import share_batch_norm
 from gwm_model.detector.interface import DecodingRequest
 from gwm_model.detector.labels.image import LabelledImage
 from gwm_model.detector.metrics import ImageComparison
@@ -249,6 +250,24 @@ def test_on_a_gpu_images_of_similar_shapes_share_a_batch(detector: CompactDetect
         assert len(finder.predict(images)) == 12
     assert batch_sizes == [12, 12]  # one for each level
     assert waits.total() <= 5
+
+
+def test_by_default_a_gpu_computes_the_maps_of_a_cpu(detector: CompactDetector) -> None:
+    image = np.random.default_rng(0).integers(0, 255, (64, 64, 3), np.uint8)
+    (expected,) = CompactPredictor.of(detector).raw_objects([image])
+    with pretended_gpu():
+        (output,) = CompactPredictor.of(detector, "cuda").raw_objects([image])
+    assert output.levels[0] == pytest.approx(expected.levels[0], abs=1e-4)
+
+
+def test_several_gpus_get_torchs_own_batch_normalisation(detector: CompactDetector) -> None:
+    names = [*detector.network.state_dict()]
+    with pretended_gpu():
+        network = deepcopy(detector.network).to("cuda")
+        share_batch_norm(network)
+    kinds = {type(layer) for layer in network.modules() if hasattr(layer, "running_mean")}
+    assert kinds == {torch.nn.SyncBatchNorm}
+    assert [*network.state_dict()] == names
 
 
 def test_a_step_on_a_gpu_has_the_loss_of_a_cpu_and_waits_once(detector: CompactDetector) -> None:

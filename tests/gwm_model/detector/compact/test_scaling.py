@@ -2,6 +2,7 @@
 
 from functools import lru_cache
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -57,6 +58,13 @@ def test_two_workers_compute_the_step_of_one(tmp_path: Path, monkeypatch: pytest
     torch.multiprocessing.spawn(as_worker, (tmp_path,), nprocs=2)
     for name, alone in gradients_and_statistics(0, 1).items():
         assert (torch.load(tmp_path / "1.pt")[name] - alone).norm() < 0.01 * alone.norm()
+
+
+def test_the_loss_exchanges_its_weights_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    exchange = Mock(side_effect=lambda values: values)
+    monkeypatch.setattr("gwm_model.detector.compact.loss.sum_over_workers", exchange)
+    gradients_and_statistics(0, 1)
+    assert exchange.call_count == 1
 
 
 def test_crops_with_one_piece_seed_differ_and_read_at_most_two_pieces() -> None:

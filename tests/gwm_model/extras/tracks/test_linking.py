@@ -42,6 +42,36 @@ def test_crossing_objects_keep_their_ids():
     assert {*map(tuple, ids)} == {(1, 2), (1,)}
 
 
+WHOLE = {"has_whole_objects": True, "size_px": (200, 400), "min_length_s": 0.1}
+
+
+@pytest.mark.parametrize("lane", [50, 100])
+@pytest.mark.parametrize("turn", [200, 360], ids=["behind a post", "at the border"])
+def test_an_oncoming_object_does_not_continue_a_track(turn, lane):
+    def scene(time_s):
+        leaving = [(turn - 100 * (1 - time_s), 50, 40)] * (time_s < 1)
+        return leaving + [(turn - 100 * (time_s - 1.3), lane, 40)] * (time_s > 1.25)
+
+    ids = linked(scene, 2.5, **WHOLE)
+    assert (ids[0], ids[-1]) == ([1], [2])
+    assert linked(scene, 2.5, **WHOLE, num_objects=1)[-1] == [1]
+
+
+def test_an_object_that_turns_in_view_keeps_its_id():
+    assert linked(lambda t: [(360 - 100 * abs(t - 1), 50, 40)], 2, **WHOLE) == [[1]] * 20
+
+
+def test_an_object_that_has_left_passes_its_id_to_none_that_appears_near_the_border():
+    ids = linked(lambda t: [(270 + 100 * t, 50, 40)] * (t < 1) + [(360, 60, 40)] * (t > 1.35), 3, **WHOLE)
+    assert (ids[0], ids[-1]) == ([1], [2])
+
+
+def test_tracks_end_at_a_cut():
+    settings = LinkSettings(step_s=0.1, max_hidden_s=2.0, min_length_s=0.1)
+    ids = link(frames(lambda _: [(0, 0, 20)], 1, 10), settings, shot_starts={3, 4})
+    assert [*ids] == [[1]] * 3 + [[2]] + [[3]] * 6
+
+
 def test_a_head_that_the_mask_cuts_off_stays_with_its_body():
     ids = linked(lambda t: [(9 * t, 13, 30)] + [(9 * t + 9, 0, 12)] * (1 < t < 5), 6)
     assert {*map(tuple, ids)} == {(1,), (1, 1)}

@@ -18,11 +18,14 @@ import numpy as np
 import pytest
 
 import gwm
+from gwm.common.fingerprint import result_values
+from gwm.config import TrainConfig
 from gwm.extras.demo.scenes import write_video
 from gwm.extras.distill import motion, training
 from gwm.extras.distill.motion_check import motion_warning
 from gwm.extras.distill.sample import Draw, with_references
 from gwm.formats.checkpoints import CHECKPOINTS
+from gwm.formats.dataset import Dataset
 from gwm.inputs.kinds import Source
 from gwm.io import storage
 from gwm_model import save_segmenter
@@ -77,6 +80,7 @@ def test_motion_teaches_what_the_teacher_misses_and_only_stills_of_its_scene_are
     assert (summary["motion"]["added_objects"], summary["motion"]["relabelled_stills"]) == (2 * 9, 2)
     assert summary["motion_check"]["found_share"] > 0.9
     assert summary["motion_check"]["still_share"] < 0.1
+    assert summary["agreement"]["teacher"]["ap50"] == 0
     assert "warning" not in summary
     report = (tmp_path / "detector/report.html").read_text()
     assert "motion has added 18 objects" in report
@@ -91,15 +95,16 @@ def test_a_rerun_watches_only_the_videos_that_are_left_and_a_failed_detector_is_
         write_street(tmp_path / f"inputs/{seed}.mp4", seed)
     assert run("distill", tmp_path / "inputs", tmp_path / "whole", blind_teacher, *BRIEFLY) == 0
     assert "of the things that move" in summary_of(tmp_path / "whole")["warning"]
+    assert not summary_of(tmp_path / "whole")["keep_teacher"]
 
     write = motion.write_corrections
     written = []
 
-    def dying_at_the_second(url: str, corrections: Any) -> None:
+    def dying_at_the_second(url: str, *content: Any) -> None:
         written.append(Path(url).stem[-1])
         if len(written) == 2:
             sys.exit()
-        write(url, corrections)
+        write(url, *content)
 
     monkeypatch.setattr(motion, "write_corrections", dying_at_the_second)
     words = "distill", tmp_path / "inputs", tmp_path / "resumed", blind_teacher, *BRIEFLY
@@ -109,6 +114,23 @@ def test_a_rerun_watches_only_the_videos_that_are_left_and_a_failed_detector_is_
     assert written == ["0", "1", "1"]
     for name in MODEL_FILES:
         assert (tmp_path / "resumed" / name).read_bytes() == (tmp_path / "whole" / name).read_bytes()
+
+
+def test_the_sample_finds_a_rare_visitor_by_the_teachers_flow(blind_teacher: str, tmp_path: Path) -> None:
+    empty = np.median([street(time) for time in range(9)], 0).astype(np.uint8)
+    visit = range(200, 212)
+    (tmp_path / "inputs").mkdir()
+    write_video(
+        tmp_path / "inputs/a.mp4", np.stack([street(time) if time in visit else empty for time in range(400)])
+    )
+    flow = "estimate_flow.estimator=dis", "max_frames=64", "tracking.uri=none"
+    assert run("prepare", tmp_path / "inputs", tmp_path / "flow", *flow) == 0
+    teacher = shutil.copytree(blind_teacher.removeprefix("model="), tmp_path / "teacher")
+    values = result_values(TrainConfig(flow=str(tmp_path / "flow"), output=str(teacher)))
+    Dataset.open(str(tmp_path / "training"), kind="model", values=values, schema_version=1)
+    shutil.copy(tmp_path / "training/dataset.json", teacher)
+    assert run("distill", tmp_path / "inputs", tmp_path / "detector", f"model={teacher}", *BRIEFLY) == 0
+    assert summary_of(tmp_path / "detector")["motion"]["added_objects"] >= 4
 
 
 def test_an_output_that_an_earlier_version_began_goes_on_without_motion_and_with_its_resnet(

@@ -3,7 +3,7 @@
 import random
 from collections import Counter
 from collections.abc import Iterable
-from itertools import count
+from itertools import count, product
 from pathlib import Path
 from typing import Any
 
@@ -16,8 +16,10 @@ from gwm.extras.adapt import example_images
 from gwm.extras.distill import sample
 from gwm.extras.distill.copies import CopySample
 from gwm.extras.distill.differences import marked_boxes
+from gwm.extras.distill.references import copy_name, input_of
 from gwm.extras.distill.report import failure_warning, keep_teacher_warning
-from gwm.extras.distill.sample import Draw, choose_sample, training_weights
+from gwm.extras.distill.sample import Draw, choose_sample, training_weights, with_references
+from gwm.extras.distill.teacher import LabelledSample
 from gwm.formats.rle import decode_in_box, encode_mask
 from gwm.inputs.kinds import Source
 from gwm.labels.truth.pictures import Picture, image_at
@@ -69,7 +71,67 @@ def test_cameras_that_alternate_in_a_list_get_equal_shares() -> None:
 
 
 def test_a_single_folder_is_sampled_evenly() -> None:
-    assert sampled_names((f"{number:02d}.jpg" for number in range(7)), 2) == ["00.jpg", "04.jpg"]
+    chosen = sampled_names((f"{number:02d}.jpg" for number in range(80)), 8)
+    assert [name[0] for name in chosen] == [*"01234567"]
+
+
+def videos(names: Iterable[str]) -> list[Source]:
+    return [Source(url=name, name=name, kind="video") for name in names]
+
+
+def hourly(num_folders: int, num_days: int) -> list[Source]:
+    days = product(range(num_folders), range(num_days), range(24))
+    return videos(f"{folder:02d}/{day:03d}-{hour:02d}.mp4" for folder, day, hour in days)
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(("num_folders", "num_days"), [(64, 1), (32, 1), (16, 7), (1, 64), (1, 256)])
+def test_hourly_files_give_most_hours_of_the_day(num_folders: int, num_days: int, seed: int) -> None:
+    draws = choose_sample(DistillConfig(images="", output="", seed=seed), hourly(num_folders, num_days), [])
+    watched = [draw for draw in with_references(draws, 64) if draw.num_references]
+    assert len({draw.source.name[-6:] for draw in draws}) >= 18
+    assert len({draw.source.name[-6:] for draw in watched}) >= 6
+
+
+def test_a_long_recording_is_not_sampled_at_one_hour(make_video: Any, tmp_path: Path) -> None:
+    video = Source(url=str(make_video("a.mp4", num_frames=8 * 24)), name="a.mp4", kind="video")
+    (copied,) = CopySample(str(tmp_path), FrameSelection(), 64, []).work(Draw(0, video, 8))
+    days, hours = np.divmod([int(title.split()[-1]) for title in copied.titles.values()], 24)
+    assert days.tolist() == [*range(8)]
+    assert len({*hours}) >= 4
+
+
+def test_half_of_the_frames_are_those_in_which_something_moves() -> None:
+    clips = videos(f"{number:03d}.mp4" for number in range(500))
+    moving = [("gone.mp4", 0), *product(["017.mp4", "333.mp4"], range(100, 132))]
+    draws = with_references(choose_sample(DistillConfig(images="", output=""), clips, [], moving), 64)
+    with_animals = [draw for draw in draws if draw.moving_frames]
+    assert [(draw.source.name, len(draw.moving_frames)) for draw in with_animals] == [
+        ("017.mp4", 16),
+        ("333.mp4", 16),
+    ]
+    assert all(draw.num_references for draw in with_animals)
+    assert sum(draw.num_frames for draw in draws) == 32
+
+
+@pytest.mark.parametrize("num_videos", [32, 200, 500])
+def test_watched_videos_are_among_the_held_out_ones(num_videos: int) -> None:
+    clips = videos(f"{number:03d}/a.mp4" for number in range(num_videos))
+    draws = with_references(choose_sample(DistillConfig(images="", output=""), clips, []), 64)
+    titles = {copy_name(draw.name, number): "" for draw in draws for number in range(draw.num_frames)}
+    watched = {draw.name: object() for draw in draws if draw.num_references}
+    labelled = LabelledSample(
+        folder="", titles=titles, examples={}, labels=object(), shards=[], references=watched
+    )
+    assert 2 <= sum(input_of(name) in watched for name in labelled.held_out) < len(labelled.held_out)
+
+
+def test_the_cameras_that_are_left_out_are_counted(capsys: Any) -> None:
+    config = DistillConfig(images="", output="")
+    choose_sample(config, videos(f"{number:02d}/a.mp4" for number in range(64)), [])
+    assert "warning" not in capsys.readouterr().err
+    choose_sample(config, hourly(200, 1), [])
+    assert "nothing of 4,736 of the 4,800 videos, and of 136 of the 200 folders" in capsys.readouterr().err
 
 
 def test_the_listing_is_bounded_and_says_what_it_leaves_out(
@@ -152,6 +214,16 @@ def scores(teacher: float, detector: float, true_objects: int = 100) -> dict[str
 )
 def test_the_teacher_is_kept_on_the_best_evidence(figures: dict[str, Any], keeps_teacher: bool) -> None:
     assert ("keep the teacher, model=t" in keep_teacher_warning({"teacher": "t", **figures})) == keeps_teacher
+
+
+@pytest.mark.parametrize(("of_teacher", "is_kept"), [(0.0, False), (0.45, False), (0.9, True)])
+def test_a_teacher_is_advised_only_if_it_fits_the_corrected_labels_better(
+    of_teacher: float, is_kept: bool
+) -> None:
+    agreement = {"ap50": 0.4, "recall": 0.4, "teacher": {"ap50": of_teacher, "recall": of_teacher}}
+    summary = {"teacher": "t", "agreement": agreement}
+    assert bool(keep_teacher_warning(summary)) == is_kept
+    assert ("its teacher is no better" in failure_warning(summary)) != is_kept
 
 
 def test_a_detector_that_fails_as_its_teacher_does_is_warned_of() -> None:

@@ -1,7 +1,9 @@
-"""Finds the frames at which a track's class changes for good, and tells them from a detector's flicker."""
+"""Finds the frames at which a track's class changes for good, and tells them from a detector's mistakes."""
 
 from collections.abc import Sequence
 from typing import NamedTuple
+
+import numpy as np
 
 from gwm_model.extras.tracks.window import LinkSettings
 
@@ -9,6 +11,10 @@ FLICKER_S = 0.5
 """A new class must lead the former one by more frames than this time has."""
 FLICKER_FRAMES = 2.5
 """At a low frame rate, it must lead by more than this many frames."""
+MAX_LOG_SIDE_CHANGE = 0.25
+"""From one detection to the next, the logarithm of a box's width or height changes by no more on the same object."""
+MIN_APPEARANCE_SIMILARITY = 0.96
+"""Nor does the cosine similarity of its appearance descriptors fall below this."""
 
 
 class ClassRun(NamedTuple):
@@ -19,6 +25,17 @@ class ClassRun(NamedTuple):
     num_frames: int
     confidence: float
     """The sum of the detections' confidences."""
+    is_new_object: bool = False
+    """Whether its first detection looks unlike the one before it. Only then may a track end there."""
+
+
+def look_unlike(before: np.void, after: np.void) -> bool:
+    """Whether two consecutive DETECTIONs of a track differ in their box or appearance, as two objects would."""
+    sides = [(each["box"][2:] - each["box"][:2]).clip(1) for each in (before, after)]
+    if abs(np.log(sides[1] / sides[0])).max() > MAX_LOG_SIDE_CHANGE:
+        return True
+    first, second = (each["appearance"].astype(float) for each in (before, after))
+    return bool(first @ second < MIN_APPEARANCE_SIMILARITY * np.linalg.norm(first) * np.linalg.norm(second))
 
 
 class _Stretch(NamedTuple):
@@ -46,7 +63,10 @@ def split_at_class_changes(runs: Sequence[ClassRun], settings: LinkSettings) -> 
 
 
 def _cheapest_stretches(runs: Sequence[ClassRun], change_cost: float) -> list[_Stretch]:
-    """Smooths the classes by Viterbi's algorithm. A frame of another class costs 1, and a change `change_cost`."""
+    """Smooths the classes by Viterbi's algorithm. A frame of another class costs 1, and a change `change_cost`.
+
+    The class can change only where the object does.
+    """
     costs = dict.fromkeys((run.name for run in runs), 0.0)
     starts = dict.fromkeys(costs, 0)
     best_before = []  # for each run, the last stretch of the cheapest path that ends before it
@@ -55,7 +75,7 @@ def _cheapest_stretches(runs: Sequence[ClassRun], change_cost: float) -> list[_S
         best_before.append(_Stretch(best, starts[best]))
         cost_after_change = costs[best] + change_cost
         for name in costs:
-            if cost_after_change < costs[name]:
+            if run.is_new_object and cost_after_change < costs[name]:
                 costs[name] = cost_after_change
                 starts[name] = index
             if name != run.name:

@@ -2,8 +2,9 @@
 
 HASH-MASKS.safetensors      the `DetectionParameters`; HASH stands for the video's name, and MASKS for its masks
 HASH-MASKS-UNIT.parquet     the detections in one shard's frames, so that a change of options repeats only the linking
-HASH-SHARDS[-OPTIONS]       a marker that exactly these shards have their tracks, with the default options or these
-HASH-SHARDS[-OPTIONS]-all   the same for an instance head, whose objects without a track are in the columns too
+HASH-SHARDS[-OPTIONS]-v2    a marker that exactly these shards have their tracks, with the default options or these;
+                            without -v2, an earlier linker has made them
+MARKER-all                  the same for an instance head, whose objects without a track are in the columns too
 HASH.npz                    left by earlier versions where they were interrupted
 """
 
@@ -74,16 +75,20 @@ class VideoToTrack:
         """Returns the shards whose file of detections is missing."""
         return [entry for entry in self.entries if self.detections_url(entry) not in self.files]
 
-    def done_url(self, config: TracksConfig) -> str:
+    def done_url(self, config: TracksConfig, *, by_earlier_linker: bool = False) -> str:
         """Returns the URL of the marker that these shards were tracked with these options."""
+        version = "" if by_earlier_linker else "-v2"
         options = "" if config == TracksConfig() else f"-{digest(flatten(config))[:12]}"
         ending = "-all" if self.output.record.frames_as_stills else ""
-        return f"{self._done_prefix}{options}{ending}"
+        return f"{self._done_prefix}{options}{version}{ending}"
+
+    def _markers(self, config: TracksConfig) -> set[str]:
+        return {self.done_url(config), self.done_url(config, by_earlier_linker=True)}
 
     def is_done(self, config: TracksConfig) -> bool:
         """Tells whether it was tracked with these options. The earliest versions left no marker, so its shards tell."""
         if self.files or config != TracksConfig():
-            return self.done_url(config) in self.files
+            return not self.files.isdisjoint(self._markers(config))
         tables = (self.output.read_shard(entry.unit, [ID_COLUMN, "mask_rle"]) for entry in self.entries)
         return all(
             has_all_ids(table) and UNTRACKED_OBJECTS_KEY not in table.schema.metadata for table in tables
@@ -92,7 +97,7 @@ class VideoToTrack:
     @property
     def has_other_options(self) -> bool:
         """Whether these shards have tracks that were made with other options than the defaults."""
-        default_markers = {self._done_prefix, self.done_url(TracksConfig())}
+        default_markers = {self._done_prefix, *self._markers(TracksConfig())}
         return any(url.startswith(self._done_prefix) for url in self.files - default_markers)
 
     @cached_property

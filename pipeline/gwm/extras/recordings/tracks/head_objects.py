@@ -5,14 +5,19 @@ Objects that get no track stay in the columns, with the ID `NO_TRACK`.
 
 import json
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain
 
 import numpy as np
 import pyarrow as pa
 
-from gwm.extras.recordings.tracks.class_changes import ClassRun, majority_class, split_at_class_changes
+from gwm.extras.recordings.tracks.class_changes import (
+    ClassRun,
+    look_unlike,
+    majority_class,
+    split_at_class_changes,
+)
 from gwm.extras.render.mask_runs import sample_pixels
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import mask_rows
@@ -100,34 +105,41 @@ def with_track_ids(table: pa.Table, ids_by_frame: Iterator[list[int]], output: D
 
 
 class TrackClasses:
-    """Ends each track of a video where its class changes for good, and gives each the class of most of its frames."""
+    """Ends each track of a video where its object and class change for good, and names it as most of its frames do."""
 
     def __init__(self) -> None:
         self._runs = defaultdict[int, list[ClassRun]](list)
         """By the ID that linking has given to a track."""
+        self._latest: dict[int, np.void] = {}
+        """The latest detection of each of these tracks."""
         self._ids_by_shard: list[pa.Array] = []
         self._num_frames = 0
         self._classes: dict[int | None, str] = {}
         """By the final ID of a track."""
 
-    def add_shard(self, table: pa.Table, ids_by_frame: Iterator[list[int]]) -> None:
+    def add_shard(
+        self, table: pa.Table, detections: Mapping[int, np.ndarray], ids_by_frame: Iterator[list[int]]
+    ) -> None:
         """Notes the classes in the video's next shard, and takes that shard's track IDs from `ids_by_frame`."""
-        frames = head_objects(table).values()
+        frames = head_objects(table)
         shard_ids = [next(ids_by_frame) for _ in frames]
         self._ids_by_shard.append(pa.array(shard_ids, pa.list_(pa.int32())))
-        for records, ids in zip(frames, shard_ids, strict=True):
-            for record, track_id in zip(records, ids, strict=True):
+        for (frame, records), ids in zip(frames.items(), shard_ids, strict=True):
+            for record, detection, track_id in zip(records, detections[frame], ids, strict=True):
                 if record.category and track_id != NO_TRACK:
-                    self._add_detection(track_id, record.category.name, record.confidence or 0.0)
+                    self._add_detection(track_id, record.category.name, detection)
             self._num_frames += 1
 
-    def _add_detection(self, track_id: int, name: str, confidence: float) -> None:
+    def _add_detection(self, track_id: int, name: str, detection: np.void) -> None:
         runs = self._runs[track_id]
+        confidence = float(detection["score"])
         if runs and runs[-1].name == name:
             last = runs[-1]
             runs[-1] = last._replace(num_frames=last.num_frames + 1, confidence=last.confidence + confidence)
         else:
-            runs.append(ClassRun(name, self._num_frames, 1, confidence))
+            is_new_object = bool(runs) and look_unlike(self._latest[track_id], detection)
+            runs.append(ClassRun(name, self._num_frames, 1, confidence, is_new_object))
+        self._latest[track_id] = detection.copy()
 
     def final_ids(self, settings: LinkSettings) -> Iterator[list[int]]:
         """Splits the tracks of all shards, and yields each frame's IDs. These count in the order of appearance."""

@@ -5,7 +5,7 @@ from dataclasses import replace
 from functools import cache
 from typing import Any
 
-from gwm.common.console import Progress, counted, say
+from gwm.common.console import Progress, counted, inform, say
 from gwm.config import SegmentConfig, TracksConfig
 from gwm.engine.executor import Stages
 from gwm.engine.job import Job
@@ -35,7 +35,8 @@ def track_videos(running: JobRun, sources: Iterable[Source]) -> dict[str, Any]:
     job = running.job
     if not job.config.write_objects:
         return {}
-    videos = _untracked_videos(job, sources)
+    videos, tracked = _by_state(job, sources)
+    _say_how_to_renew(job.config.tracks, tracked)
     _warn_of_omitted_options(job.config.tracks, videos)
     phases = _Phases(running)
     side_files = SideFiles(job.output)
@@ -102,17 +103,35 @@ def _warn_of_omitted_options(config: TracksConfig, videos: Sequence[VideoToTrack
         )
 
 
-def _untracked_videos(job: Job[SegmentConfig], sources: Iterable[Source]) -> list[VideoToTrack]:
-    """Returns the videos that have masks but no tracks. A tracked video that lacks its marker file gets one."""
+def _say_how_to_renew(config: TracksConfig, tracked: Sequence[VideoToTrack]) -> None:
+    """Says how to replace the tracks of an earlier linker, which stay until the user asks for that."""
+    num_videos = sum(video.done_url(config) not in video.files for video in tracked)
+    if num_videos:
+        inform(
+            f"gwm: the tracks of {counted(num_videos, 'video')} stay as an earlier version made them, which counted "
+            "some objects twice. To link them anew, without segmenting again, rerun with a slightly changed option "
+            f"such as tracks.max_hidden_s={config.max_hidden_s + 0.1:g}."
+        )
 
-    def if_untracked(video: VideoToTrack) -> VideoToTrack | None:
+
+def _by_state(
+    job: Job[SegmentConfig], sources: Iterable[Source]
+) -> tuple[list[VideoToTrack], list[VideoToTrack]]:
+    """Divides the videos with masks into untracked and tracked ones. A tracked one without a marker file gets one."""
+
+    def is_tracked(video: VideoToTrack) -> bool:
         if not video.is_done(job.config.tracks):
-            return video
+            return False
         if not video.files:
-            ownership.write_bytes(video.done_url(job.config.tracks), b"\n", ownership.proven)
-        return None
+            marker = video.done_url(job.config.tracks, by_earlier_linker=True)
+            ownership.write_bytes(marker, b"\n", ownership.proven)
+        return True
 
-    return [video for video in in_order(if_untracked, videos_with_masks(job.output, sources)) if video]
+    videos = [*videos_with_masks(job.output, sources)]
+    states = [*zip(videos, in_order(is_tracked, videos), strict=True)]
+    return [video for video, is_done in states if not is_done], [
+        video for video, is_done in states if is_done
+    ]
 
 
 def workload_with_tracking(

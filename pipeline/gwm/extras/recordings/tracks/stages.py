@@ -20,6 +20,7 @@ from gwm.common.torch_setup import keeping_torch_settings, set_up_torch
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.stage import Stage
+from gwm.extras.recordings.tracks.cuts import shot_starts
 from gwm.extras.recordings.tracks.files import (
     DetectionParameters,
     FrameDetections,
@@ -287,6 +288,7 @@ class TrackObjects(_TrackingStage[VideoToTrack]):
         masks = VideoMasks(self._output, unit.entries, self._limits, self._config.images)
         settings = LinkSettings(
             step_s=masks.clock.step_s,
+            size_px=masks.size_px,
             has_whole_objects=self._output.record.frames_as_stills,
             **asdict(self._config.tracks),
         )
@@ -294,7 +296,9 @@ class TrackObjects(_TrackingStage[VideoToTrack]):
         classes = TrackClasses()
         if self._output.record.classes:  # a track's last frame has a vote before its first is written
             for entry in masks.entries:
-                classes.add_shard(self._output.read_shard(entry.unit), ids_by_frame)
+                stored = read_detections(unit.detections_url(entry))
+                by_frame = {frame: of_frame.detections for frame, of_frame in stored.items()}
+                classes.add_shard(self._output.read_shard(entry.unit), by_frame, ids_by_frame)
                 yield TrackingUpdate()
             ids_by_frame = classes.final_ids(settings)
         self._mark_unfinished(unit, masks.entries)
@@ -325,7 +329,17 @@ class TrackObjects(_TrackingStage[VideoToTrack]):
                 for row in rows:
                     yield row["time_s"], by_frame[row["frame_index"]].detections
 
-        return link(timed_detections(), settings)
+        starts = set() if settings.num_objects else self._shot_starts(video, masks)
+        return link(timed_detections(), settings, starts)
+
+    def _shot_starts(self, video: VideoToTrack, masks: VideoMasks) -> set[int]:
+        """Returns the positions, among the frames that have a mask, of those that follow a cut."""
+        numbers = [row["frame_index"] for rows in masks.rows([]) for row in rows]
+        if not numbers:
+            return set()
+        index = sandboxed(self._limits, probe, video.source)
+        frames = _frames_at(all_frames(video.source, index), numbers)
+        return shot_starts(frames, keyframes_before(index)[numbers], self._limits)
 
     def _mark_unfinished(self, video: VideoToTrack, entries: Sequence[ShardEntry]) -> None:
         """Makes a video count as untracked until its last shard is rewritten, so that no export mixes old and new IDs.
@@ -387,7 +401,11 @@ def _mask_runs(row: Row) -> MaskRuns:
 
 
 def _frames_of_rows(frames: FrameList, rows: Sequence[Row]) -> FrameList:
-    """Selects the video's frames that belong to these rows; UnitError if the video has become too short for them."""
-    if rows and rows[-1]["frame_index"] >= len(frames):
+    return _frames_at(frames, [row["frame_index"] for row in rows])
+
+
+def _frames_at(frames: FrameList, numbers: Sequence[int]) -> FrameList:
+    """Selects some of a video's frames; UnitError if the video has become too short for them."""
+    if numbers and numbers[-1] >= len(frames):
         raise UnitError("it now has fewer frames than masks")
-    return frames.pick([row["frame_index"] for row in rows])
+    return frames.pick(numbers)
