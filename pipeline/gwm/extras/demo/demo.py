@@ -1,7 +1,7 @@
-"""gwm demo: runs the pipeline on rendered scenes, or on the user's videos, and writes a report.
+"""Runs `gwm demo`: the pipeline on rendered scenes, or on the user's videos, followed by a report.
 
 It trains the default model, for which DINOv2 is downloaded, and ends by comparing it with the built-in model on scenes
-that training did not see. Without a network, a small U-Net is trained from scratch instead. Flow comes from DIS, unless
+that training did not see. When offline, it trains a small U-Net from scratch instead. Flow comes from DIS, unless
 RAFT's weights are available. With DINOv2, the demo also finds the events and tracks of a rendered static camera.
 """
 
@@ -55,10 +55,10 @@ JOBS = {"flow": layouts.FLOW, "model": layouts.TRAINING, "masks": layouts.MASKS,
 
 
 def demo(output: str, videos: str | None = None, *, paper: bool = False) -> dict[str, Any]:
-    """Runs everything below `output` and writes report.html there; returns a summary. A rerun continues.
+    """Runs the demo's commands in `output`, writes report.html there, and returns a summary. A rerun resumes.
 
-    The rendered scenes' truth is known, and the summary has their J as `j_mean`; `videos` have none. With `paper`,
-    the demo is that of `paper.py`.
+    The rendered scenes have ground truth, so the summary has their J as `j_mean`; the user's `videos` have none. With
+    `paper`, it runs the demo of `paper.py`.
     """
     if not storage.is_local(output):
         raise GwmError(f"The demo writes to a local folder, not to {output}.")
@@ -125,14 +125,17 @@ def _check_folder(output: str, *, renders_scenes: bool) -> None:
     ownership.check_output(output, ownership.Layout())
     for folder, layout in JOBS.items():
         ownership.check_output(storage.join(output, folder), layout)
-    if renders_scenes and Dataset.found(storage.join(output, "flow")) is None:  # these come after the flow
+    if renders_scenes and Dataset.found(storage.join(output, "flow")) is None:  # written after the flow
         for folder in (NEW_SCENES, RECORDING):
             for url in storage.list_files(storage.join(output, folder)):
                 raise ownership.InTheWayError(url)
 
 
 def compare_on_new_scenes(folder: str, model: str) -> tuple[dict[str, float], Block]:
-    """Segments one image of each new scene with both models; returns their J, and their masks side by side."""
+    """Segments an image of each new scene with the built-in and the trained model, and scores the masks.
+
+    Returns each model's J, and a report block that shows their masks side by side.
+    """
     images = f"{folder}/images"
     for number in range(NUM_NEW_SCENES):
         scene = render_scene(NUM_SCENES + number, num_frames=1, num_objects=NUM_FISH, fish=True)

@@ -1,4 +1,4 @@
-"""Chooses the demo's networks by the weights that can be had."""
+"""Chooses the demo's networks according to the pretrained weights that are available."""
 
 import os
 from collections.abc import Sequence
@@ -23,25 +23,25 @@ from gwm_model.networks.hub import published_dinov2
 from gwm_model.networks.weights import impatient_downloads
 
 VALUES = "conf/demo"
-"""The folder with the commands' values."""
+"""The folder with the config files of the demo's commands."""
 SEGMENTERS = {
     "residual": ("train_default.yaml", "the default one, a residual head on DINOv2 ViT-S/14"),
     "maskformer": ("train_backbone.yaml", "a decoder on DINOv2 ViT-S/14"),
     "unet": ("train.yaml", "a U-Net from scratch"),
 }
-"""By architecture: the file with the values of its training, and its description."""
+"""The training config file and the description of each segmenter, by architecture."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Choice:
-    """A network of `gwm demo --paper`, and how a command asks for it."""
+    """A network that `gwm demo --paper` can use, with the options or the config that select it."""
 
     description: str
     options: Sequence[str] = ()
     config: str | None = None
     """A config that replaces the paper's."""
     warning: str = ""
-    """Says that this network stands in for the paper's."""
+    """The warning to show if this network stands in for the paper's."""
 
 
 FLOW_NETWORKS = {
@@ -64,7 +64,7 @@ UNET = Choice(
 
 
 def paper_flow(output: str) -> Choice:
-    """Returns the flow network that an output was begun with, or else RAFT, or DIS if RAFT's weights cannot be had."""
+    """Returns the flow network that an output was started with, or else RAFT, or DIS if RAFT is unavailable."""
     begun = Dataset.found(output)
     estimator = begun.record.text("estimate_flow.estimator") if begun else _available_flow_network()
     return _announced(FLOW_NETWORKS.get(str(estimator), FLOW_NETWORKS["raft_large"]))
@@ -81,7 +81,7 @@ def _available_flow_network() -> str:
 
 
 def paper_segmenter(output: str) -> Choice:
-    """Returns the segmenter that an output was begun with, or else MaskFormer, or a U-Net if DINOv2 cannot be had."""
+    """Returns the segmenter that an output was started with, or else MaskFormer, or a U-Net without DINOv2."""
     if begun := Dataset.found(output):
         return _announced(UNET if begun.record.text("segmenter.architecture") == "unet" else MASKFORMER)
     try:
@@ -100,7 +100,11 @@ def _announced(choice: Choice) -> Choice:
 
 
 def prepare_config(words: list[str]) -> PrepareConfig:
-    """Flow by RAFT where a variable names its weights or torch's cache has them; else by DIS, which needs none."""
+    """Returns the demo's config for `gwm prepare`, with the overrides in `words`.
+
+    It uses RAFT if an environment variable names its weights or torch's cache has them, and otherwise DIS, which needs
+    no weights.
+    """
     best = flow_network(on_gpu=usable_gpus() > 0)
     networks: tuple[RaftName, ...] = (best, "raft_small", "raft_large")
     at_hand = [name for name in networks if os.environ.get(RAFT_VARIABLE) or is_cached(name)]
@@ -109,20 +113,26 @@ def prepare_config(words: list[str]) -> PrepareConfig:
 
 
 def is_cached(network: RaftName) -> bool:
-    """Whether the weights that would be downloaded are there already."""
+    """Returns whether a RAFT network's pretrained weights are already in torch's cache."""
     url: str = get_model_weights(network)["DEFAULT"].url
     return Path(torch.hub.get_dir(), "checkpoints", Path(url).name).is_file()
 
 
 def train_config(words: list[str]) -> TrainConfig:
-    """The training of the segmenter with which the output was begun, or else of the best one that can be had."""
+    """Returns the demo's config for `gwm train`, with the overrides in `words`.
+
+    It trains the architecture that the output was started with, or else the best one that is available.
+    """
     output = load_config(TrainConfig, None, words).output
     architecture = begun_architecture(output) or available_architecture()
     return load_config(TrainConfig, f"{VALUES}/{SEGMENTERS[architecture][0]}", words)
 
 
 def begun_architecture(output: str) -> str | None:
-    """That of an earlier demo's model: a rerun continues it, whichever weights can be had by now."""
+    """Returns the architecture of the model that an earlier demo started in `output`, or None if there is none.
+
+    A rerun resumes that model, whichever weights are available by then.
+    """
     begun = Dataset.found(output)
     architecture = begun.record.text("segmenter.architecture") if begun else None
     if architecture not in SEGMENTERS:
@@ -135,7 +145,10 @@ def begun_architecture(output: str) -> str | None:
 
 
 def available_architecture() -> str:
-    """The default one, for which DINOv2 is downloaded; else another one, and it says why."""
+    """Returns the default architecture if DINOv2 is available, or else a fallback, and tells the user why.
+
+    DINOv2 is downloaded unless an environment variable names the backbone's weights.
+    """
     if weights := os.environ.get(BACKBONE_VARIABLE):
         if "://" not in weights and not Path(weights).is_file():
             raise GwmError(f"{BACKBONE_VARIABLE} names no file: {weights}")

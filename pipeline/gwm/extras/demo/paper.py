@@ -1,4 +1,4 @@
-"""gwm demo --paper: the paper's method from videos to merged masks, on a Ray that the demo starts.
+"""Runs `gwm demo --paper`: the paper's method from videos to merged masks, on a Ray instance that the demo starts.
 
 Ray Data computes RAFT's flow, Ray Train trains MaskFormer with the quadratic loss on two DDP workers, and Ray Data
 segments with DINO merging. Each command is printed before it runs, and has a run in one MLflow store.
@@ -42,11 +42,11 @@ JOBS = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Command:
-    """One of the three jobs, as a user would type it."""
+    """A command of the demo (`gwm prepare`, `gwm train` or `gwm segment`), as a user would type it."""
 
     name: str
     paths: Mapping[str, str]
-    """The input and the output, by their keys."""
+    """The input path and the output path, by their config keys."""
     config: str
     options: Sequence[str] = ()
 
@@ -69,7 +69,7 @@ class Command:
 
 
 def paper_demo(output: str, videos: str | None) -> dict[str, Any]:
-    """Runs the three jobs below `output`, and writes report.html there; returns a summary. A rerun continues."""
+    """Runs prepare, train and segment in `output`, writes report.html there, and returns a summary. A rerun resumes."""
     from gwm.engine.ray_start import own_ray  # Ray takes seconds to import
 
     began = time.monotonic()
@@ -109,7 +109,10 @@ def _check_folder(output: str) -> None:
 
 
 def _commands(output: str, videos: str | None, flow: Choice, segmenter: Choice) -> list[Command]:
-    """Returns the three jobs. The user's videos get the paper's configs, and rendered ones smaller sizes."""
+    """Returns the prepare, train and segment commands.
+
+    The user's videos get the paper's configs, and rendered videos get configs with smaller sizes.
+    """
     below = partial(storage.join, output)
     config_of = (f"{PAPER_CONFIGS}/{{}}.yaml" if videos else f"{VALUES}/{{}}_paper.yaml").format
     num_workers = min(TRAINING_WORKERS, usable_gpus() or joblib.cpu_count())
@@ -137,7 +140,7 @@ def _commands(output: str, videos: str | None, flow: Choice, segmenter: Choice) 
 
 @contextmanager
 def _own_environment(tracking_uri: str) -> Iterator[None]:
-    """Points the commands at the demo's MLflow store, and away from an experiment of the user's shell."""
+    """Temporarily points MLflow at the demo's store, and unsets any experiment ID from the user's environment."""
     names = ("MLFLOW_TRACKING_URI", EXPERIMENT_ID_VARIABLE)
     users = {name: os.environ.pop(name) for name in names if name in os.environ}
     os.environ["MLFLOW_TRACKING_URI"] = tracking_uri

@@ -1,4 +1,4 @@
-"""The rendered inputs of `gwm demo --paper`: videos, images of scenes that training does not see, and their truth."""
+"""Renders the inputs of `gwm demo --paper`: videos, images of scenes that training does not see, and true masks."""
 
 from gwm.extras.demo import scenes
 from gwm.formats import ownership
@@ -9,9 +9,9 @@ from gwm.media.pictures import encode_jpeg, encode_mask_png
 
 INPUTS, TRUTH = "inputs", "truth"
 VIDEOS, NEW_IMAGES = "videos", "new-images"
-"""The two folders of `INPUTS`."""
+"""The two subfolders of the folder `INPUTS`."""
 NEW_NAMES = "abcdef"
-"""Numbered images would count as the frames of a video."""
+"""The names of the new images. They are letters because numbered images would count as the frames of a video."""
 
 
 def render_inputs(output: str) -> None:
@@ -28,7 +28,7 @@ def render_inputs(output: str) -> None:
 
 
 def video_name(row: MaskRow) -> str:
-    """Returns the name that a rendered video has in the flow, whose input is one folder deeper."""
+    """Returns the name of a mask row's rendered video in the flow dataset, whose input folder is one level deeper."""
     return row.source.removeprefix(f"{VIDEOS}/")
 
 

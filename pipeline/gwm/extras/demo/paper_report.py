@@ -1,4 +1,4 @@
-"""The report and the summary of `gwm demo --paper`, read back from the outputs of its three jobs."""
+"""Builds the report and the summary of `gwm demo --paper` from the outputs of its three jobs."""
 
 import time
 from collections import defaultdict
@@ -27,7 +27,7 @@ from gwm.report.samples import mask_to_draw, quarantined_units
 from gwm_model.images import anchor_positions
 
 FLOW, MODEL, MASKS = "1-flow", "2-model", "3-masks"
-"""The outputs of the three jobs."""
+"""The output folders of `gwm prepare`, `gwm train` and `gwm segment`."""
 NUM_FRAMES_SHOWN, NUM_IMAGES_SHOWN = 4, 3
 LEAD = (
     "A network was trained on videos without any labels. It divides a single image into regions, and the loss asks "
@@ -89,7 +89,10 @@ def write_results(
 
 
 def _ran_on(summary: Mapping[str, Any]) -> str:
-    """Says what a job ran on. A training that was killed just before its summary no longer knows."""
+    """Returns a job's engine and number of DDP workers as text for the report.
+
+    The summary lacks both if the training was killed just before writing it.
+    """
     engine, num_workers = summary.get("engine", ""), summary.get("num_workers", 1)
     return f"{engine}, {num_workers} DDP workers" if num_workers > 1 else str(engine)
 
@@ -129,7 +132,7 @@ def _rows(masks: Dataset) -> Iterator[MaskRow]:
 def _picture_blocks(
     flow: Dataset, masks: Dataset, output: str, videos: str | None, scores: Mapping[str, Any]
 ) -> Iterator[Block]:
-    """Yields a few frames with their flow, regions and merged mask, and then a few still images."""
+    """Yields the report's picture blocks: a few frames with their flow, regions and mask, then a few still images."""
     inputs = Inputs(videos or storage.join(output, INPUTS), DecodeLimits())
     wanted = _frames_with_flow(flow)
     frames, images = list[Sample](), list[Sample]()

@@ -1,4 +1,4 @@
-"""The demo's report and summary, read back from the outputs of its commands."""
+"""Builds the report and the summary of `gwm demo` from the outputs of its commands."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -20,23 +20,23 @@ from gwm.report.samples import chosen_masks, mask_to_draw, quarantined_units
 from gwm.report.training import held_out_samples
 
 RECORDING = "recording"
-"""The folder of the fixed camera's part."""
+"""The folder with the rendered recording of a fixed camera, and its results."""
 NUM_SAMPLES = 24
 Summaries = Mapping[str, Mapping[str, Any]]
 """The summary of each command that ran."""
 Below = Callable[..., str]
-"""The path of a name below the demo's output, or without a name that of the output."""
+"""A function that returns the path of a name in the demo's output folder, or without a name that folder's path."""
 
 
 def held_out_blocks(model: str, training: Mapping[str, Any]) -> list[Block]:
-    """The frames on which training compared its model with the built-in one; none if no video was held out."""
+    """Returns a report block that compares the trained and the built-in model on held-out frames, if there are any."""
     samples = held_out_samples(model) if training.get("held_out") else []
     text = "Each trained mask comes from a model that was trained without that video. model/report.html has the scores."
     return [Block(title="Videos that training did not see", text=text, samples=samples)] if samples else []
 
 
 def in_words(recording: Mapping[str, float]) -> dict[str, str]:
-    """The scores of `demo_recording`, if any, as facts of the report."""
+    """Formats the scores of `demo_recording`, if there are any, as facts for the report."""
     if not recording:
         return {}
     events = "{events} found, {true_events} true; times within {event_error_s:.1f} s".format_map(recording)
@@ -44,7 +44,7 @@ def in_words(recording: Mapping[str, float]) -> dict[str, str]:
 
 
 def demo_report(source: str, summaries: Summaries, below: Below, facts: Mapping[str, str]) -> Report:
-    """The report's content, read back from what the commands wrote."""
+    """Returns the content of the demo's report, which it reads from the commands' outputs."""
     masks, inputs = Dataset.read(below("masks"), kind="masks"), Inputs(source, DecodeLimits())
     samples = [mask_to_draw(row, inputs) for row in chosen_masks(masks, NUM_SAMPLES)]
     scored = summaries.get("evaluate")
@@ -74,7 +74,7 @@ def demo_report(source: str, summaries: Summaries, below: Below, facts: Mapping[
 
 
 def with_truth(sample: Sample, j: Mapping[tuple[str, int], float], truth: str) -> Sample:
-    """The frame with its ground truth beside it, and ranked by J."""
+    """Returns a report sample with the path of its ground truth added, and with its J as the score."""
     name, index = sequence_name(sample.name), sample.frame_index or 0
     truth_url = storage.join(truth, name, f"{index:05d}.png")
     return replace(sample, score=j.get((name, index)), truth_url=truth_url)
@@ -93,7 +93,7 @@ def demo_summary(
     recording: Mapping[str, float] | None = None,
     new_scenes: Mapping[str, float] | None = None,
 ) -> dict[str, Any]:
-    """Writes and returns summary.json: the units of all commands together, and J where there is a truth."""
+    """Writes and returns summary.json, with the unit counts of all commands, and J if there is ground truth."""
     scored = summaries.get("evaluate", {})
     summary = {
         "command": "demo",

@@ -1,4 +1,4 @@
-"""Rendered videos with known answers: textured objects that move over a moving textured background.
+"""Renders videos with known ground truth, in which textured objects move over a moving textured background.
 
 Every layer is a texture and an outline under a similarity transform for each frame, from which the masks are computed.
 Pixel centres lie at whole numbers, x to the right, y down.
@@ -20,11 +20,11 @@ from gwm_model.postprocessing.components import around
 
 TEXTURE_SIZE = 512
 REFERENCE_HEIGHT_PX = 120
-"""Frame height at which one texture element covers one pixel; other heights show the scene magnified."""
+"""The frame height at which one texture element covers one pixel. At other heights the scene is scaled."""
 OUTLINE_ANGLES = 720
 ANGLES = np.arange(OUTLINE_ANGLES) * (2 * np.pi / OUTLINE_ANGLES)
 SUPERSAMPLING = 3
-"""Samples of a pixel along each axis; odd, so that the middle one is the pixel's centre."""
+"""The number of samples per pixel along each axis. It is odd, so that the middle one is the pixel's centre."""
 RECORDING_FPS, RECORDING_S = 10, 22
 VISITS = (
     ((2, 6), (-0.1, 0.25), (1.1, 0.15)),
@@ -32,20 +32,20 @@ VISITS = (
     ((10, 14), (1.1, 0.85), (-0.1, 0.2)),
     ((17, 20), (0.2, -0.2), (0.35, 1.2)),
 )
-"""Of each visitor of the recording: from when to when in seconds, and from where to where in fractions of x and y."""
+"""Each visitor's start and end time in seconds, and its start and end position (x, y) as fractions of the frame."""
 NUM_SCENES, NUM_FRAMES = 8, 12
 NUM_FISH = 3
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Scene:
-    """A rendered video and its truth."""
+    """A rendered video and its ground truth."""
 
     frames: UInt8[np.ndarray, "T H W 3"]
     masks: Bool[np.ndarray, "T H W"]
-    """All objects together."""
+    """The union of all objects' masks in each frame."""
     object_ids: UInt8[np.ndarray, "T H W"]
-    """0 is background; object n hides objects with smaller numbers."""
+    """The ID of the object at each pixel, or 0 for the background. An object hides those with smaller IDs."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,11 +54,11 @@ class Layer:
 
     texture: Float32[np.ndarray, "S S 3"]
     poses: Float64[np.ndarray, "T 3 3"]
-    """Layer coordinates to pixel coordinates, for each frame."""
+    """The transform from layer coordinates to pixel coordinates in each frame."""
     outline_px: Float64[np.ndarray, " A"] | None = None
-    """Distance of the outline from the layer's origin, by angle; None for the background."""
+    """The distance of the outline from the layer's origin, by angle. It is None for the background."""
     is_scenery: bool = False
-    """Whether it belongs to the background although it has an outline."""
+    """Whether the layer belongs to the background although it has an outline."""
 
 
 def render_scene(
@@ -70,7 +70,7 @@ def render_scene(
     num_objects: int = 1,
     fish: bool = False,
 ) -> Scene:
-    """A scene that depends on the arguments only.
+    """Renders a random scene of moving objects. The same arguments always give the same scene.
 
     With `fish`, the objects of all scenes are of one species, and a rock that is part of the scenery stands out too.
     """
@@ -83,7 +83,7 @@ def render_scene(
 
 
 def render_recording(height_px: int = 144, width_px: int = 256) -> Scene:
-    """What a fixed camera records of four visitors, of which two meet; it has RECORDING_FPS."""
+    """Renders a fixed camera's recording of four passing objects, of which two meet, at RECORDING_FPS."""
     rng, times_s = np.random.default_rng(0), np.arange(RECORDING_S * RECORDING_FPS) / RECORDING_FPS
     ones = np.ones_like(times_s)
     still = _similarities(0 * ones, ones, np.zeros((len(ones), 2)))
@@ -110,7 +110,7 @@ def _render(layers: list[Layer], height_px: int, width_px: int) -> Scene:
 
 
 def write_video(path: str | Path, frames: UInt8[np.ndarray, "T H W 3"], fps: int = 24) -> None:
-    """Writes an H.264 mp4 of high quality; height and width must be even. A kill leaves no part of it at `path`."""
+    """Writes frames atomically as an H.264 mp4 of high quality. Their height and width must be even."""
     # The demo renders only the videos that are missing.
     with (
         ownership.open_write(str(path), ownership.proven) as file,
@@ -138,7 +138,7 @@ def write_davis_layout(root: str | Path, scenes: Mapping[str, Scene]) -> None:
 def _draw_layers(
     rng: np.random.Generator, num_frames: int, height_px: int, width_px: int, num_objects: int
 ) -> list[Layer]:
-    """The background and the objects, from back to front."""
+    """Returns random layers for the background and the objects, from back to front."""
     palette = _draw_palette(rng, hue=rng.uniform())
     background_velocity_px = _draw_direction(rng) * rng.uniform(0.003, 0.008) * height_px
     zoom = 1.0 + rng.uniform(-0.002, 0.002) * np.arange(num_frames)
@@ -160,7 +160,7 @@ def _draw_object(
     width_px: int,
     num_objects: int,
 ) -> Layer:
-    """An object that moves by 1.5 % to 3 % of the height for each frame relative to the background."""
+    """Returns a random object that moves by 1.6 % to 3 % of the height per frame, relative to the background."""
     area_px = rng.uniform(0.09, 0.17) * height_px * width_px / num_objects**0.6
     radius_px = float(np.sqrt(area_px / np.pi))
     size_px = np.array([width_px, height_px], dtype=np.float64)
@@ -182,7 +182,7 @@ def _draw_object(
 
 
 def _draw_rock(rng: np.random.Generator, scenery: Layer, height_px: int, width_px: int) -> Layer:
-    """A shape that moves with the background."""
+    """Returns a random shape that moves with the background and counts as scenery."""
     place_px = rng.uniform(-0.3, 0.3, (1, 2)) * (width_px, height_px)
     return Layer(
         texture=_draw_texture(rng, _draw_palette(rng, hue=rng.uniform())),
@@ -193,7 +193,7 @@ def _draw_rock(rng: np.random.Generator, scenery: Layer, height_px: int, width_p
 
 
 def _as_fish(layer: Layer) -> Layer:
-    """The object at its place, as a small fish with dark stripes."""
+    """Returns an object's layer reshaped into a small fish with dark stripes, with the same motion."""
     body = 1 / np.hypot(np.cos(ANGLES), np.sin(ANGLES) / 0.5)
     tail = np.where(abs(ANGLES - np.pi) < 0.35, 1.25 / np.maximum(-np.cos(ANGLES), 0.1), 0)
     stripes = 0.5 + 0.5 * np.tanh(3 * np.sin(np.arange(TEXTURE_SIZE) * (2 * np.pi * 64 / TEXTURE_SIZE)))
@@ -212,7 +212,7 @@ def _draw_direction(rng: np.random.Generator) -> Float64[np.ndarray, " 2"]:
 
 
 def _draw_outline(rng: np.random.Generator) -> Float64[np.ndarray, " A"]:
-    """A closed curve of about unit radius, by angle: a blob, an ellipse or a polygon with rounded corners."""
+    """Returns a random outline's radii, about 1, by angle. It is a blob, an ellipse or a rounded polygon."""
     kind = rng.integers(3)
     if kind == 0:
         waves = np.arange(2, 6)
@@ -229,7 +229,7 @@ def _draw_outline(rng: np.random.Generator) -> Float64[np.ndarray, " A"]:
 
 
 def _draw_palette(rng: np.random.Generator, hue: float) -> Float64[np.ndarray, "C 3"]:
-    """Four RGB colours in [0, 1] of neighbouring hues, from dark to light."""
+    """Returns four random RGB colours in [0, 1] of neighbouring hues, from dark to light."""
     hues = (hue + rng.uniform(-0.1, 0.1, 4)) % 1.0
     hsv = np.stack([hues * 360, rng.uniform(0.2, 0.75, 4), np.linspace(0.2, 0.95, 4)], -1).astype(np.float32)
     return np.asarray(cv2.cvtColor(hsv[None], cv2.COLOR_HSV2RGB)[0], np.float64)
@@ -238,7 +238,7 @@ def _draw_palette(rng: np.random.Generator, hue: float) -> Float64[np.ndarray, "
 def _draw_texture(
     rng: np.random.Generator, palette: Float64[np.ndarray, "C 3"]
 ) -> Float32[np.ndarray, "S S 3"]:
-    """RGB in [0, 255] that repeats without a seam: noise, wavy stripes or soft checks, with fine grain."""
+    """Returns a random seamless RGB texture in [0, 255]: noise, wavy stripes or soft checks, with fine grain."""
     rows, columns = np.mgrid[:TEXTURE_SIZE, :TEXTURE_SIZE] * (2 * np.pi / TEXTURE_SIZE)
     coarse = _noise(rng, exponent=1.6)
     kind = rng.integers(3)
@@ -258,7 +258,7 @@ def _draw_texture(
 
 
 def _noise(rng: np.random.Generator, exponent: float) -> Float64[np.ndarray, "S S"]:
-    """Periodic noise in [0, 1] whose amplitude falls with the frequency to the power of the exponent."""
+    """Returns periodic noise in [0, 1] whose amplitude is proportional to `frequency ** -exponent`."""
     frequency = np.hypot(np.fft.fftfreq(TEXTURE_SIZE)[:, None], np.fft.rfftfreq(TEXTURE_SIZE))
     frequency[0, 0] = 1.0
     amplitude = frequency**-exponent * (frequency > 1 / 128) * (frequency < 1 / 4)
@@ -269,7 +269,7 @@ def _noise(rng: np.random.Generator, exponent: float) -> Float64[np.ndarray, "S 
 def _similarities(
     angle: Float64[np.ndarray, " T"], scale: Float64[np.ndarray, " T"], centre_px: Float64[np.ndarray, "T 2"]
 ) -> Float64[np.ndarray, "T 3 3"]:
-    """Matrices that turn, scale and then move the origin to the centre."""
+    """Returns each frame's similarity transform, which rotates, scales, and moves the origin to `centre_px`."""
     cosine, sine = scale * np.cos(angle), scale * np.sin(angle)
     zero, one = np.zeros_like(angle), np.ones_like(angle)
     rows = [[cosine, -sine, centre_px[:, 0]], [sine, cosine, centre_px[:, 1]], [zero, zero, one]]
@@ -281,7 +281,7 @@ def _reflect(
     lowest: Float64[np.ndarray, " 2"],
     highest: Float64[np.ndarray, " 2"],
 ) -> Float64[np.ndarray, "T 2"]:
-    """Positions folded back at the borders."""
+    """Reflects positions at the bounds `lowest` and `highest`, so that a path bounces between them."""
     span = np.maximum(highest - lowest, 1.0)
     phase = (position - lowest) % (2 * span)
     return np.asarray(lowest + np.minimum(phase, 2 * span - phase), np.float64)
@@ -290,7 +290,7 @@ def _reflect(
 def _render_frame(
     layers: list[Layer], t: int, height_px: int, width_px: int
 ) -> tuple[UInt8[np.ndarray, "H W 3"], UInt8[np.ndarray, "H W"]]:
-    """The picture, and the object at each pixel's centre."""
+    """Renders frame `t`, and returns its RGB image and the ID of the object at each pixel's centre."""
     offset = (SUPERSAMPLING - 1) / 2
     y, x = np.ogrid[: height_px * SUPERSAMPLING, : width_px * SUPERSAMPLING]
     y, x = (y - offset) / SUPERSAMPLING, (x - offset) / SUPERSAMPLING
@@ -323,7 +323,7 @@ def _wrapped(position: Float64[np.ndarray, "H W"]) -> np.ndarray:
 
 
 def mot_text(object_ids: np.ndarray) -> str:
-    """The boxes of label maps [T, H, W] as MOTChallenge's ground truth."""
+    """Returns the boxes of the objects in label maps [T, H, W] as the text of a MOTChallenge ground truth file."""
     lines = []
     for frame, labels in enumerate(object_ids, 1):
         for number in np.unique(labels[labels > 0]):
@@ -333,7 +333,7 @@ def mot_text(object_ids: np.ndarray) -> str:
 
 
 def write_scenes(videos: str, truth: str) -> None:
-    """Renders the scenes that are not there yet: an mp4 each, and their truth as DAVIS 2016 stores it."""
+    """Renders the demo's scenes that do not exist yet, each as an mp4 with ground truth in the DAVIS 2016 layout."""
     Path(videos).mkdir(parents=True, exist_ok=True)
     for seed in range(NUM_SCENES):
         path = Path(videos, f"scene-{seed}.mp4")

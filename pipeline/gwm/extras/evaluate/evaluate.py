@@ -1,4 +1,4 @@
-"""gwm evaluate: masks, objects, tracks or a segmenter against ground truth -> scores, with Ray Data."""
+"""Runs `gwm evaluate`, which scores masks, objects, tracks or a segmenter against ground truth with Ray Data."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -45,7 +45,10 @@ from gwm.tracking.mlflow_logger import link_scored
 
 
 def evaluate(config: EvaluateConfig) -> dict[str, Any]:
-    """Writes scores.parquet, a row a frame, and shows J of every sequence; returns the summary."""
+    """Scores masks, objects or tracks against ground truth, writes scores.parquet, and returns the summary.
+
+    For true masks, the table has a row for each frame, and the summary has the J of every sequence.
+    """
     check_inputs(config)
     if has_tracks(config.dataset, config.data):
         if config.classes:
@@ -57,7 +60,7 @@ def evaluate(config: EvaluateConfig) -> dict[str, Any]:
         return evaluate_objects(config, objects)
     truth = read_layout(config.dataset, config.data)
     predictions = None if config.masks is None else find_predictions(config.masks, config.decode)
-    planned = plan_scores(config, truth, predictions)  # a mask or frame that is missing is named here
+    planned = plan_scores(config, truth, predictions)  # this reports a missing mask or frame
     job = evaluation_job(config, image_files(planned), (frames.sequence for frames in planned))
     if truth.missing:
         say(f"gwm: {missing_sentence(truth, config.data)}")
@@ -95,7 +98,10 @@ def evaluate(config: EvaluateConfig) -> dict[str, Any]:
 
 
 def evaluate_tracks(config: EvaluateConfig) -> dict[str, Any]:
-    """Scores an output's tracks, or MOTChallenge files, against such files: a row for each sequence."""
+    """Scores tracks against MOTChallenge ground truth, writes a row for each sequence, and returns the summary.
+
+    The tracks come from an output of `gwm segment` or from MOTChallenge files.
+    """
     # These need scipy, which is slow to import.
     from gwm.extras.evaluate.mot_files import counted, find_mot_files, paired, parse_mot, read_mot
     from gwm.extras.evaluate.track_metrics import SCORES, track_scores
@@ -133,7 +139,7 @@ def evaluate_tracks(config: EvaluateConfig) -> dict[str, Any]:
             found = read_mot(files[other]) if files else parse_mot(b"".join(lines[other]), other)
             rows.append({"sequence": name, **track_scores(*counted(true, found))})
             running.progress.advance()
-        ownership.delete_file(job.output.url, NAME)  # of an earlier evaluation
+        ownership.delete_file(job.output.url, NAME)  # an earlier evaluation's report
         means: dict[str, Any] = {name: fmean(row[name] for row in rows) for name in SCORES}
         write_scores(running, pa.Table.from_pylist(rows), means)
         sequences = {row["sequence"]: row["hota"] for row in rows}
@@ -143,7 +149,10 @@ def evaluate_tracks(config: EvaluateConfig) -> dict[str, Any]:
 
 
 def _current_tracks(config: EvaluateConfig) -> dict[str, Iterator[bytes]]:
-    """The lines of each video of an output; GwmError if a video has been replaced since."""
+    """Returns the tracks in an output of `gwm segment` as MOTChallenge lines, by video.
+
+    Raises GwmError if a video has been replaced since it was segmented.
+    """
     from gwm.extras.export.mot import mot_sequences
     from gwm.extras.export.shards import CheckedExport
 

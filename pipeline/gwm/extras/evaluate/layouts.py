@@ -1,4 +1,4 @@
-"""Evaluation data sets: their frames, their ground truth, and the frames that are scored.
+"""Reads the frames and ground truth of evaluation data sets, and selects the frames that each protocol scores.
 
 | dataset    | frames below    | truth below      | mean over | official frames     | paper's frames       |
 |------------|-----------------|------------------|-----------|---------------------|----------------------|
@@ -44,18 +44,18 @@ people2 rabbits02 rabbits03 rabbits04 tennis
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Layout:
-    """The conventions of one evaluation data set."""
+    """The folder structure and the scoring conventions of an evaluation data set."""
 
     frames: str
     annotations: str
     official: tuple[str, ...] = ()
-    """The sequences of the published means."""
+    """The sequences over which published results are averaged."""
     dense: bool = True
-    """Every frame must be annotated."""
+    """Whether every frame must be annotated."""
     mean_over_sequences: bool = False
-    """Mean of the sequences' means; otherwise the mean over all frames."""
+    """Whether the data set's score is the mean of the sequences' means, and not the mean over all frames."""
     is_video: bool = True
-    """Each folder is a video; otherwise there are single images, without folders."""
+    """Whether each folder is a video. If not, the data set has single images, without folders."""
 
 
 LAYOUTS: Mapping[str, Layout] = {
@@ -81,27 +81,28 @@ class AnnotatedSequence:
     is_video: bool
     """Whether the frames are one video, in order; otherwise they are unrelated images."""
     frame_names: tuple[str, ...]
-    """Stems of the frames' file names, sorted."""
+    """The sorted stems of the frames' file names."""
     frame_urls: tuple[str, ...]
     annotation_urls: Mapping[int, str]
-    """Ground truth of the annotated frames, by position in `frame_names`."""
+    """The URL of each annotated frame's ground truth, by the frame's position in `frame_names`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroundTruth:
-    """The parts of a data set that were found."""
+    """An evaluation data set: its layout, the annotated sequences that were found, and those that are missing."""
 
     dataset: str
     layout: Layout
     sequences: tuple[AnnotatedSequence, ...]
     missing: tuple[str, ...]
-    """Official sequences that were not found; empty if none of them was."""
+    """The official sequences that were not found. It is empty if the data has no official sequence at all."""
 
 
 def read_layout(dataset: str, data: str) -> GroundTruth:
-    """The sequences found under `data`; only the official ones, if there are any. `auto` recognises the data set.
+    """Returns the annotated sequences under `data`, or only the official ones if there are any.
 
-    GwmError: an unknown data set, an empty or missing folder, a frame without ground truth, or the reverse.
+    With `dataset="auto"`, the data set is detected. Raises GwmError for an unknown data set, an empty or missing
+    folder, a frame without ground truth, or ground truth without a frame.
     """
     if dataset == AUTO:
         dataset = found_layout(data)
@@ -127,7 +128,10 @@ def read_layout(dataset: str, data: str) -> GroundTruth:
 
 
 def has_tracks(dataset: str, data: str) -> bool:
-    """Whether the ground truth is MOTChallenge's text files, of which `auto` knows the start of a line."""
+    """Returns whether the ground truth consists of tracks in MOTChallenge text files.
+
+    With `dataset="auto"`, a single file is recognised by its suffix, and a folder by how its text files begin.
+    """
     if dataset != AUTO or not storage.exists(data):
         return dataset == MOT
     if not storage.is_folder(data):
@@ -137,7 +141,7 @@ def has_tracks(dataset: str, data: str) -> bool:
 
 
 def fitting_layouts(data: str) -> list[str]:
-    """The names of the layouts of masks whose folders are in `data`."""
+    """Returns the names of the mask layouts whose folders exist in `data`."""
     return [
         name
         for name, layout in LAYOUTS.items()
@@ -146,7 +150,10 @@ def fitting_layouts(data: str) -> list[str]:
 
 
 def found_layout(data: str) -> str:
-    """Recognises the data set by its folders, and where two have the same ones, by the videos' names."""
+    """Returns the name of the layout that `data` has. Raises GwmError if there is none, or if it is ambiguous.
+
+    The folders decide. Where two layouts have the same folders, the videos' names decide.
+    """
     if not storage.exists(data):
         raise GwmError(f"There is no folder {data}.")
     fitting = fitting_layouts(data)
@@ -169,19 +176,19 @@ def found_layout(data: str) -> str:
 
 
 def missing_sentence(truth: GroundTruth, data: str) -> str:
-    """A sentence about the official sequences that were not found."""
+    """Returns a message that says how many of the official sequences were not found."""
     whole = len(truth.layout.official)
     return f"{len(truth.missing)} of the {whole} sequences of {truth.dataset} are not in {data}."
 
 
 def official_positions(dataset: str, sequence: AnnotatedSequence) -> list[int]:
-    """Positions of the frames that the data set's own protocol scores."""
+    """Returns the positions of the frames that the data set's official protocol scores."""
     ends = {0, len(sequence.frame_names) - 1} if dataset == "davis2016" else set()
     return [position for position in sequence.annotation_urls if position not in ends]
 
 
 def paper_positions(dataset: str, sequence: AnnotatedSequence) -> list[int]:
-    """Positions of the frames that the paper's code scores."""
+    """Returns the positions of the frames that the paper's code scores."""
     positions = list(sequence.annotation_urls)
     if sequence.is_video:
         positions = [position for position in positions if position != len(sequence.frame_names) - 1]
@@ -194,7 +201,11 @@ def paper_positions(dataset: str, sequence: AnnotatedSequence) -> list[int]:
 def _annotated(
     layout: Layout, folder: str, images: Mapping[str, str], truth: Mapping[str, str]
 ) -> AnnotatedSequence:
-    """The images of a folder with their ground truth, matched by file name; GwmError names one without the other."""
+    """Pairs a folder's images with their ground truth by file name, and returns them as a sequence.
+
+    Raises GwmError for ground truth without an image, for an image with two ground truth files, and in a dense layout
+    for an image with none.
+    """
     by_frame: dict[str, str] = {}
     for stem, url in truth.items():
         name = frame_name(stem) if frame_name(stem) in images else stem
@@ -217,13 +228,13 @@ def _annotated(
 
 
 def frame_name(stem: str) -> str:
-    """The name of the frame that a mask file is of, without their suffixes: gwm calls the mask of a.jpeg a.jpeg.png."""
+    """Returns the frame name in a mask file's stem, without an image suffix: gwm names a.jpeg's mask a.jpeg.png."""
     path = PurePosixPath(stem)
     return path.stem if path.suffix.lower() in IMAGE_SUFFIXES else stem
 
 
 def _by_folder(root: str) -> dict[str, dict[str, str]]:
-    """Image URLs by the folder below `root` (or "" for `root` itself) and the stem of the file's name."""
+    """Returns the image URLs under `root` by subfolder ("" for `root` itself) and then by file stem."""
     folders: dict[str, dict[str, str]] = {}
     for url in storage.list_files(root):
         path = PurePosixPath(storage.relative(url, root))
@@ -240,7 +251,7 @@ def _by_folder(root: str) -> dict[str, dict[str, str]]:
 
 
 def dataset_mean(layout: Layout, frames: Mapping[str, Sequence[float]]) -> float:
-    """The data set's J from the scores of each sequence's frames."""
+    """Averages the frame scores of all sequences, by sequence or by frame as the data set's layout prescribes."""
     scored = [scores for scores in frames.values() if scores]
     if layout.mean_over_sequences:
         return sum(sum(scores) / len(scores) for scores in scored) / max(len(scored), 1)

@@ -1,4 +1,4 @@
-"""Scores of masks against ground truth [H, W]; ValueError where their sizes differ."""
+"""Metrics that compare masks with ground truth [H, W]. They raise ValueError if the two sizes differ."""
 
 import math
 from collections.abc import Sequence
@@ -14,17 +14,17 @@ from gwm_model.postprocessing.components import iou
 Scores = dict[str, float | npt.NDArray[np.float64]]
 
 BETA_SQUARED = 0.3
-"""Weight of precision in F_beta, as usual for salient objects (Achanta et al., CVPR 2009)."""
+"""The weight of precision in F_beta, as is usual for salient objects (Achanta et al., CVPR 2009)."""
 THRESHOLDS = np.divide(np.arange(1, 255), 255, dtype=np.float32)
-"""Thresholds for the maximum of F_beta, in float32 as the probabilities, so that an equal one is not above."""
+"""The thresholds for the maximum F_beta, in float32 like the probabilities, so that equal values compare equal."""
 RECALLED = 0.5
-"""A frame with a higher score counts as found."""
+"""A frame whose score is above this threshold counts towards its sequence's recall."""
 CONTOUR_REACH = 0.008
-"""Largest error of a contour, as a share of the image's diagonal."""
+"""The distance within which two contours match, as a share of the image's diagonal."""
 
 
 def jaccard(prediction: Mask, truth: Mask, *, both_empty: float = 1.0) -> float:
-    """J: intersection over union, in [0, 1].
+    """Returns J, the intersection over union of two masks, in [0, 1].
 
     `both_empty` is the score where neither mask has a pixel: 1 in the DAVIS toolkit, 0 in the paper's code.
     """
@@ -33,9 +33,9 @@ def jaccard(prediction: Mask, truth: Mask, *, both_empty: float = 1.0) -> float:
 
 
 def boundary_f(prediction: Mask, truth: Mask) -> float:
-    """F: the harmonic mean of precision and recall of the contours' pixels, in [0, 1] (Perazzi, CVPR 2016).
+    """Returns F, the harmonic mean of the contour pixels' precision and recall, in [0, 1] (Perazzi, CVPR 2016).
 
-    A pixel is found if the other contour has a pixel within 0.8 % of the image's diagonal.
+    A contour pixel matches if the other contour has a pixel within 0.8 % of the image's diagonal.
     """
     _check_size(prediction, truth)
     found, wanted = _contour(prediction), _contour(truth)
@@ -48,24 +48,24 @@ def boundary_f(prediction: Mask, truth: Mask) -> float:
 
 
 def pixel_accuracy(prediction: Mask, truth: Mask) -> float:
-    """The share of pixels on which two masks agree."""
+    """Returns the share of pixels on which two masks agree."""
     _check_size(prediction, truth)
     return float(np.mean(prediction == truth))
 
 
 def f_beta(prediction: Mask, truth: Mask) -> float:
-    """F_beta: the weighted harmonic mean of precision and recall of the pixels, in [0, 1], with beta^2 = 0.3."""
+    """Returns F_beta, the weighted harmonic mean of pixel precision and recall, in [0, 1], with beta^2 = 0.3."""
     return float(f_beta_curve(prediction, truth)[0])
 
 
 def f_beta_curve(probability: Map, truth: Mask) -> npt.NDArray[np.float64]:
-    """F_beta of the pixels whose foreground probability is above each of the 254 thresholds.
+    """Returns the F_beta of a foreground probability map at each of the 254 THRESHOLDS.
 
-    The maximum of F_beta over a data set is that of the mean of its images' curves. An empty prediction has precision 1
-    and an empty ground truth recall 1.
+    A pixel is foreground if its probability is above the threshold. A data set's maximum F_beta is the maximum of its
+    images' mean curve. An empty prediction has precision 1, and an empty ground truth has recall 1.
     """
     _check_size(probability, truth)
-    passed = np.searchsorted(THRESHOLDS, probability.ravel(), side="left")  # thresholds that a pixel is above
+    passed = np.searchsorted(THRESHOLDS, probability.ravel(), side="left")  # how many each pixel is above
     both, found = (
         np.bincount(pixels, minlength=len(THRESHOLDS) + 1)[:0:-1].cumsum()[::-1]
         for pixels in (passed[truth.ravel()], passed)
@@ -81,16 +81,16 @@ def f_beta_curve(probability: Map, truth: Mask) -> npt.NDArray[np.float64]:
 
 
 def mask_scores(found: Map, truth: Mask, void: Mask | None = None) -> Scores:
-    """`j` and `f` of a mask, or of foreground probabilities cut at one half.
+    """Returns the scores `j` and `f` of a mask, or of foreground probabilities thresholded at 0.5.
 
-    The ground truth has no object where it is `void`, and what was found there does not count, as in the DAVIS toolkit.
+    In `void` pixels the ground truth has no object and the prediction is ignored, as in the DAVIS toolkit.
     """
     mask = _without(void, found) > 0.5
     return {"j": jaccard(mask, truth), "f": boundary_f(mask, truth)}
 
 
 def image_scores(found: Map, truth: Mask, void: Mask | None = None) -> Scores:
-    """`j`, `f`, `accuracy`, `f_beta` and `f_beta_curve` of a single image."""
+    """Returns the scores `j`, `f`, `accuracy`, `f_beta` and `f_beta_curve` of a single image."""
     found = _without(void, found)
     mask, counted = found > 0.5, slice(None) if void is None else ~void
     return {
@@ -102,9 +102,9 @@ def image_scores(found: Map, truth: Mask, void: Mask | None = None) -> Scores:
 
 
 def truth_checks(mask: Mask, truth: Mask, void: Mask) -> Scores:
-    """What tells whether the ground truth was read as it is meant: `truth_area`, and `j_inverted`.
+    """Returns `truth_area` and `j_inverted`, which show whether the ground truth was read as intended.
 
-    They are the share of the pixels that are the object, and J of all that the mask leaves out.
+    `truth_area` is the share of the non-void pixels that belong to the object. `j_inverted` is the inverted mask's J.
     """
     area = truth.sum() / max(1, np.count_nonzero(~void))
     return {"truth_area": float(area), "j_inverted": jaccard(~(mask | void), truth, both_empty=0.0)}
@@ -115,12 +115,15 @@ def _without(void: Mask | None, found: Map) -> Map:
 
 
 def recall(scores: Sequence[float]) -> float:
-    """The share of a sequence's frames with a score above 0.5."""
+    """Returns the share of a sequence's frames that have a score above 0.5."""
     return float(np.mean(np.asarray(scores) > RECALLED))
 
 
 def decay(scores: Sequence[float]) -> float:
-    """The mean of a sequence's first quarter minus that of its last. As in DAVIS, neighbours share a frame."""
+    """Returns the mean score of a sequence's first quarter minus that of its last quarter.
+
+    As in DAVIS, neighbouring quarters share a frame.
+    """
     ends = np.round(np.linspace(1, len(scores), 5) + 1e-10).astype(int) - 1
     first, last = scores[ends[0] : ends[1] + 1], scores[ends[3] : ends[4] + 1]
     return float(np.mean(first) - np.mean(last))
@@ -132,7 +135,7 @@ def _check_size(prediction: Map, truth: Mask) -> None:
 
 
 def _contour(mask: Mask) -> Mask:
-    """Pixels that differ from their right, lower or lower right neighbour."""
+    """Returns a mask's contour: the pixels that differ from their right, lower or lower right neighbour."""
     padded = np.pad(mask, ((0, 1), (0, 1)), mode="edge")
     here = padded[:-1, :-1]
     contour: Mask = (here != padded[:-1, 1:]) | (here != padded[1:, :-1]) | (here != padded[1:, 1:])
@@ -140,7 +143,7 @@ def _contour(mask: Mask) -> Mask:
 
 
 def _dilated(mask: Mask, radius_px: int) -> Mask:
-    """Pixels within a distance of the mask's."""
+    """Dilates a mask with a disk of radius `radius_px`."""
     offsets = np.arange(-radius_px, radius_px + 1)
     disk = (offsets[:, None] ** 2 + offsets**2 <= radius_px**2).astype(np.uint8)
     dilated: Mask = cv2.dilate(mask.astype(np.uint8), disk).astype(np.bool_)

@@ -1,4 +1,4 @@
-"""MOTChallenge's text files: where they lie, and which of their boxes count."""
+"""Finds and reads MOTChallenge text files, and selects the boxes that are scored."""
 
 import posixpath
 from collections.abc import Collection
@@ -24,11 +24,14 @@ TRACK = 1
 BOX = slice(2, 6)
 FLAG = 6
 CLASS = 7
-"""These five are the columns of parsed rows."""
+"""FRAME, TRACK, BOX, FLAG and CLASS index the columns of the rows that `parse_mot` returns."""
 
 
 def find_mot_files(root: str) -> dict[str, str]:
-    """By their sequences: the file itself, or below it all SEQUENCE/gt/gt.txt, SEQUENCE/gt.txt or SEQUENCE.txt."""
+    """Returns the URLs of the MOTChallenge files at `root` by sequence name. Raises GwmError if there are none.
+
+    `root` is one file, or a folder with files named SEQUENCE/gt/gt.txt, SEQUENCE/gt.txt or SEQUENCE.txt.
+    """
     root = storage.absolute(root)
     urls = storage.list_files(root) if storage.is_folder(root) else filter(storage.exists, [root])
     texts = sorted(
@@ -48,17 +51,20 @@ def find_mot_files(root: str) -> dict[str, str]:
 
 
 def _is_of_anylabeling(url: str) -> bool:
-    """X-AnyLabeling writes seqinfo.ini beside gt.txt, whereas MOTChallenge has it one folder higher."""
+    """Returns whether a file is a gt.txt from X-AnyLabeling, which writes seqinfo.ini beside it.
+
+    MOTChallenge has seqinfo.ini one folder higher.
+    """
     return url.endswith("/gt.txt") and storage.exists(storage.follow(url, "../seqinfo.ini"))
 
 
 def _is_of_cvat(url: str) -> bool:
-    """CVAT, and gwm's export for it, write labels.txt beside gt.txt."""
+    """Returns whether a file is a gt.txt from CVAT or gwm's export for CVAT, which write labels.txt beside it."""
     return url.endswith("/gt.txt") and storage.exists(storage.follow(url, "../labels.txt"))
 
 
 def read_mot(url: str) -> np.ndarray:
-    """Reads a file as `parse_mot` does, and makes its frames and pixels count from 1, as those of MOTChallenge."""
+    """Reads a MOTChallenge file with `parse_mot`, and shifts frames and pixels that count from 0 to count from 1."""
     rows = parse_mot(storage.read_bytes(url), url)
     if not len(rows):
         return rows
@@ -79,7 +85,7 @@ def read_mot(url: str) -> np.ndarray:
 
 
 def _explain_untracked(rows: np.ndarray, url: str) -> None:
-    """Says how many boxes belong to no track; GwmError if all of them do."""
+    """Tells the user how many boxes belong to no track. Raises GwmError if no box has a track."""
     count = int((rows[:, TRACK] == NO_TRACK).sum())
     if count == len(rows):
         raise GwmError(
@@ -93,7 +99,10 @@ def _explain_untracked(rows: np.ndarray, url: str) -> None:
 
 
 def paired(truth: Collection[str], found: Collection[str]) -> dict[str, str]:
-    """The result of each true sequence that has one: that of its path, or the only one with its last name."""
+    """Returns the name of the matching predicted sequence for each true sequence that has one.
+
+    Two sequences match if they have the same path, or the same base name and it is unique on both sides.
+    """
     pairs = {}
     for name in truth:
         rivals, namesakes = (
@@ -106,7 +115,10 @@ def paired(truth: Collection[str], found: Collection[str]) -> dict[str, str]:
 
 
 def parse_mot(content: bytes, name: str) -> np.ndarray:
-    """The columns of `Rows`, then the flag and the class; GwmError names a line that is none of MOTChallenge."""
+    """Parses a MOTChallenge file into an array with the columns of `Rows`, followed by the flag and the class.
+
+    Raises GwmError for a malformed line, and for an object that appears twice in a frame.
+    """
     rows = list[list[float]]()
     seen = set[tuple[float, float]]()
     for number, line in enumerate(text_of(content).splitlines(), 1):
@@ -123,7 +135,7 @@ def parse_mot(content: bytes, name: str) -> np.ndarray:
             raise GwmError(
                 f"{printable(name)} has object {track:g} twice in frame {frame:g}, again in line {number}."
             )
-        # Of ten columns, the last three are a place in the world.
+        # In a line of ten columns, the last three are world coordinates, and there is no class.
         kind = values[7] if len(values) == 9 else 1.0
         seen.add((frame, track))
         rows.append([frame, track, left, top, left + width, top + height, flag, kind])
@@ -148,9 +160,10 @@ def _parse_line(line: str) -> list[float]:
 
 
 def counted(truth: np.ndarray, found: np.ndarray) -> tuple[Rows, Rows]:
-    """Without true boxes whose flag is 0, boxes without a track, and found ones that match a distractor.
+    """Returns the true and the predicted boxes that are scored.
 
-    A true box without a track is a distractor too: to find it is neither right nor wrong.
+    It drops true boxes whose flag is 0, boxes without a track, and predicted boxes that match a distractor. A true box
+    without a track is a distractor too: finding it is neither right nor wrong.
     """
     found = found[found[:, TRACK] != NO_TRACK]
     is_untracked = truth[:, TRACK] == NO_TRACK

@@ -1,4 +1,4 @@
-"""What evaluate scores: the frames of each sequence, with their ground truth and where their masks or images lie."""
+"""Plans an evaluation: the frames to score in each sequence, their ground truth, and their masks or images."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -42,7 +42,7 @@ LAYOUT = ownership.Layout(files=("scores.parquet",))
 
 
 def check_inputs(config: EvaluateConfig) -> None:
-    """GwmError if the configuration names no protocol, or not exactly one thing to score."""
+    """Raises GwmError for an unknown protocol, for conflicting options, or without exactly one of masks and model."""
     if config.protocol not in PROTOCOLS:
         raise GwmError(f"protocol={config.protocol} is not known: it is one of {', '.join(PROTOCOLS)}.")
     if (config.masks is None) == (config.model is None):
@@ -73,10 +73,10 @@ def evaluation_job(
     *,
     of_objects: bool = False,
 ) -> Job[EvaluateConfig]:
-    """Resolves the job, with its model if it scores one. `images` are the files that this model will read.
+    """Resolves the evaluation job, with its model if it scores one. `images` are the files that the model will read.
 
-    With another model or other `sequences` it has another fingerprint, and so a new MLflow run: the earlier run would
-    keep its model and the scores of sequences that are gone, since MLflow deletes neither.
+    Another model or other `sequences` change the job's fingerprint, and so start a new MLflow run. The earlier run
+    would keep its model and the scores of sequences that are gone, since MLflow deletes neither.
     """
     model = None
     if config.model is not None:
@@ -108,7 +108,7 @@ def evaluation_job(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FramesToScore:
-    """Frames of a sequence, or up to 64 single images, with their ground truth."""
+    """A unit of scoring work: frames of one sequence, or up to 64 single images, with their ground truth."""
 
     sequence: str
     is_video: bool
@@ -119,37 +119,40 @@ class FramesToScore:
     """Whether the official protocol counts each frame."""
     in_paper: Sequence[bool]
     images: FrameList
-    """All images of the sequence, which `frame_index` numbers."""
+    """All images of the sequence. `frame_index` holds positions in this list."""
     masks: Sequence[Place] = ()
-    """Where the masks to score lie; none where a model makes them."""
+    """The locations of the masks to score. It is empty if a model predicts them."""
 
     def part(self, first: int, stop: int) -> "FramesToScore":
-        """Some of the frames."""
+        """Returns a copy with only the frames in the slice `first:stop`."""
         return replace(self, **{name: getattr(self, name)[first:stop] for name in PER_FRAME})
 
     def where(self, is_taken: Sequence[bool]) -> "FramesToScore":
-        """The frames that are marked."""
+        """Returns a copy with only the frames for which `is_taken` is true."""
         taken: dict[str, Any] = {name: [*compress(getattr(self, name), is_taken)] for name in PER_FRAME}
         return replace(self, **taken)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScoredFrames:
-    """The scores of some frames."""
+    """The scores and report samples of the frames in one `FramesToScore`."""
 
     frames: FramesToScore
     scores: Sequence[Scores]
-    """Of each frame."""
+    """The scores of each frame."""
     samples: Sequence[Sample | None]
-    """Of each frame what a report may show of it."""
+    """The report sample of each frame, or None for a frame that the report will not show."""
     num_resized: int = 0
-    """Masks of another size than their ground truth."""
+    """The number of masks whose size differs from that of their ground truth."""
 
 
 def plan_scores(
     config: EvaluateConfig, truth: GroundTruth, predictions: Predictions | None
 ) -> list[FramesToScore]:
-    """The frames of all sequences, and single images 64 at a time; GwmError names a mask or frame that is missing."""
+    """Returns the units of scoring work: one for each video, or one for every 64 single images.
+
+    Raises GwmError if a mask or a frame is missing.
+    """
     find = _frame_finder(config, truth)
     planned: list[FramesToScore] = []
     for sequence in truth.sequences:
@@ -191,7 +194,7 @@ def _places(predictions: Predictions, sequence: AnnotatedSequence, positions: Se
 
 
 def image_files(planned: Sequence[FramesToScore]) -> Iterator[Source]:
-    """The files that tell the value range of deep images, as in `gwm segment`: still images and first frames."""
+    """Yields the stills and first frames that set the value range of high-bit-depth images, as in `gwm segment`."""
     for frames in planned:
         if frames.images.kind == "files":
             for url in frames.images.pick([0] if frames.is_video else frames.frame_index).urls:
@@ -211,7 +214,10 @@ def _layout_frames(sequence: AnnotatedSequence) -> FrameList:
 
 
 def _given_frames(spec: str, limits: DecodeLimits, *, is_video: bool) -> FindFrames:
-    """Frames of `images=`: videos and folders of frames by their last name, single images by their paths."""
+    """Returns a function that finds a sequence's frames among the inputs of `images=`.
+
+    Videos and folders of frames are matched by their base name, and single images by their paths.
+    """
     with without_log_messages():
         found = [*find_images(spec, frames=None if is_video else False, limits=limits)]
 
@@ -231,7 +237,7 @@ def _given_frames(spec: str, limits: DecodeLimits, *, is_video: bool) -> FindFra
 
 
 def _stored_frames(url: str, limits: DecodeLimits) -> FindFrames:
-    """Frames that a flow dataset stores, by the video's last name."""
+    """Returns a function that finds a sequence's frames in a flow dataset, by the video's base name."""
     videos: dict[str, dict[int, tuple[str, int]]] = {}  # shard and row of each frame
     flow = Dataset.read(url, kind="flow")
     changes = find_changes(flow, None, limits)

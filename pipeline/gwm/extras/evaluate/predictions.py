@@ -1,8 +1,8 @@
 """Finds the masks to be scored by sequence and frame: in mask shards, or in a folder or zip of PNGs.
 
-The PNG of a video's frame is SEQUENCE/FRAME.png, below any folder, and that of a single image is NAME.png. What its
-values mean is said in `mask_files`. A row of a mask shard belongs to the sequence that its source's last name states,
-without a video's suffix. Members of a zip are read in memory; their names never become paths.
+The PNG of a video's frame is SEQUENCE/FRAME.png, below any folder, and that of a single image is NAME.png. `mask_files`
+explains the pixel values. A row of a mask shard belongs to the sequence with its source's base name, without a video's
+suffix. Members of a zip are read in memory; their names never become paths.
 """
 
 import math
@@ -34,7 +34,7 @@ from gwm.labels.truth.pictures import Picture
 from gwm.resume.moves import with_inputs_nearby
 
 MAX_PNG_BYTES = 64 * 2**20
-"""A larger member of a zip is no mask."""
+"""A member of a zip that unpacks to more bytes is refused as a mask."""
 ROW_COLUMNS = ("source", "frame_index", "height_px", "width_px", "mask_rle", "error")
 
 Kind = Literal["shards", "folder", "zip"]
@@ -42,20 +42,20 @@ Kind = Literal["shards", "folder", "zip"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Place:
-    """The place of one frame's mask."""
+    """The location of one frame's mask: a PNG file, a member of a zip, or a row of a shard."""
 
     file: str
-    """URL of the PNG or of the shard, or the zip's member."""
+    """The URL of the PNG or of the shard, or the name of the zip's member."""
     row: int = 0
-    """Row of the shard."""
+    """The index of the mask's row in the shard."""
     source: str = ""
-    """Source of the shard's row."""
+    """The name of the input that the shard's row was made from."""
     quality: float | None = None
-    """Of a shard's row: what it says, or not a number."""
+    """The quality in the shard's row, or NaN if the row has none. It is None for a PNG."""
 
 
 class Paired(NamedTuple):
-    """The masks of some labelled images, the inputs that they were made of, and a warning if these look different."""
+    """The masks of labelled images, the inputs they were made from, and a warning if those look like other images."""
 
     places: list[Place]
     pictures: list[Picture]
@@ -64,18 +64,18 @@ class Paired(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Predictions:
-    """All masks of one prediction."""
+    """An index of the predicted masks in a mask dataset, a folder or a zip."""
 
     url: str
     kind: Kind
     places: dict[tuple[str, int | str], list[Place]] = field(repr=False)
-    """By (sequence, frame index or frame name). The sequence of a single image is its folder."""
+    """The masks' locations by (sequence, frame index or frame name). The sequence of a single image is its folder."""
     limits: DecodeLimits = field(default_factory=DecodeLimits, repr=False)
     changes: InputChanges | None = field(default=None, repr=False)
-    """Of the inputs of mask shards."""
+    """How the inputs of the mask shards have changed since they were segmented. It is None for PNGs."""
 
     def find(self, sequence: AnnotatedSequence, position: int) -> Place:
-        """The place of a frame's mask; GwmError names a mask that is missing or not unique."""
+        """Returns the location of a frame's mask. Raises GwmError if the mask is missing or not unique."""
         name = sequence.frame_names[position]
         if not sequence.is_video:
             return self.find_images([(sequence.frame_urls[position], "")]).places[0]
@@ -83,7 +83,7 @@ class Predictions:
         return self._only(found, f"{sequence.name}/{name}")
 
     def find_images(self, labels: Sequence[Label], root: str = "") -> Paired:
-        """Pairs labelled images with the masks of stills or frames; GwmError unless each has one of its own."""
+        """Pairs labelled images with the masks of stills or frames. Raises GwmError unless each has exactly one."""
         by_picture = defaultdict[Picture, dict[Place, None]](dict)
         videos = {each.name: each for each in self.changes.videos} if self.changes else {}
         for (_, frame), places in self.places.items():
@@ -111,7 +111,7 @@ class Predictions:
         return Paired(places, found, doubt)
 
     def _source(self, place: Place, frame_index: int | None) -> Source:
-        """The input that a mask was made of. Of a PNG, only its own path without the suffix is known."""
+        """Returns the input that a mask was made from. For a PNG, only its own path without the suffix is known."""
         if self.kind != "shards":
             name = storage.relative(place.file, self.url) if self.kind == "folder" else place.file
             name = name.replace("\\", "/")[: -len(".png")]
@@ -139,7 +139,7 @@ class Predictions:
 
 
 def find_predictions(url: str, limits: DecodeLimits) -> Predictions:
-    """The masks at a URL: a zip, a mask dataset (it has a dataset.json), or a folder of PNGs."""
+    """Indexes the masks at a URL, which is a zip, a mask dataset (it has a dataset.json), or a folder of PNGs."""
     kind: Kind
     changes = None
     if url.lower().endswith(".zip"):
@@ -156,7 +156,7 @@ def find_predictions(url: str, limits: DecodeLimits) -> Predictions:
 
 
 def changes_of(masks: str, limits: DecodeLimits) -> InputChanges:
-    """How the inputs of an output of `gwm segment` have changed since."""
+    """Returns how the inputs of an output of `gwm segment` have changed since they were segmented."""
     return find_changes(with_inputs_nearby(Dataset.read(masks, kind="masks")), None, limits)
 
 
@@ -168,9 +168,9 @@ def read_predictions(
     *,
     soft: bool = False,
 ) -> Iterator[Map]:
-    """The masks at the given places, in order; GwmError names one that cannot be read.
+    """Yields the masks at the given locations, in order. Raises GwmError for one that cannot be read.
 
-    With `soft`, PNGs may be probabilities.
+    With `soft`, PNGs may yield probabilities instead of binary masks.
     """
     if kind == "shards":
         for row in shard_rows(places, limits):
@@ -191,7 +191,7 @@ def read_predictions(
 
 
 def _png_places(files: Iterable[str]) -> dict[tuple[str, int | str], list[Place]]:
-    """Places by the last two names of each PNG's path."""
+    """Returns the locations of the PNGs among `files`, by sequence (the parent folder) and frame name."""
     places: dict[tuple[str, int | str], list[Place]] = {}
     for file in files:
         pure = PurePosixPath(file.replace("\\", "/"))
@@ -222,7 +222,7 @@ def _zip_errors(sentence: str) -> Iterator[None]:
 
 
 def _read_member(url: str, archive: zipfile.ZipFile, name: str) -> bytes:
-    """A member's bytes: at most as many as the archive claims, and it may not claim too many."""
+    """Reads a member of a zip, up to its declared size. Raises GwmError if that size is above MAX_PNG_BYTES."""
     info = archive.getinfo(name)
     if info.file_size > MAX_PNG_BYTES:
         raise GwmError(f"{url}: {name} is no mask: it unpacks to {info.file_size} bytes.")
@@ -231,7 +231,7 @@ def _read_member(url: str, archive: zipfile.ZipFile, name: str) -> bytes:
 
 
 def _shard_places(url: str, limits: DecodeLimits) -> dict[tuple[str, int | str], list[Place]]:
-    """Places by sequence and frame index; of single images by folder and name."""
+    """Returns the locations of a dataset's masks by sequence and frame index, or for images by folder and name."""
     places: dict[tuple[str, int | str], list[Place]] = {}
     for shard in Dataset.read(url, kind="masks").shards():
         columns = read_columns(shard, ("source", "frame_index", "quality"), limits, optional=["quality"])
@@ -248,9 +248,9 @@ def _shard_places(url: str, limits: DecodeLimits) -> dict[tuple[str, int | str],
 def shard_rows(
     places: Iterable[Place], limits: DecodeLimits, more: Sequence[str] = ()
 ) -> Iterator[dict[str, Any]]:
-    """Shard rows, with `more` columns that may be missing; GwmError for a row without a mask.
+    """Yields the shard row at each location, with the optional columns `more`. Raises GwmError if one has no mask.
 
-    The last shard is kept, because a sequence's frames are usually in one.
+    The last shard read stays in memory, because a sequence's frames are usually in one shard.
     """
     opened, columns = "", dict[str, list[Any]]()
     for place in places:

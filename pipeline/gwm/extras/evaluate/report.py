@@ -1,4 +1,4 @@
-"""The report of gwm evaluate: figures, J of every frame, the worst and the best frames."""
+"""Builds the report of `gwm evaluate`: the mean scores, the J of every frame, and the worst and the best frames."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -22,14 +22,14 @@ from gwm.report.draw import draw_samples
 from gwm.report.page import NAME, Report, Sample, ScoreTables, SequenceScores, write_report
 
 MAX_SEQUENCES = 100
-"""Sequences that are shown, the worst ones."""
+"""The report shows at most this many sequences, those with the lowest J."""
 CHOSEN_BY_TRUTH = (
     " In paper and oracle, the ground truth chooses among the network's regions. These protocols lack most of the "
     "postprocessing and count two empty masks as 0, so label_free can be higher."
 )
 
 Frame = tuple[str, int]
-"""A sequence and a frame's index."""
+"""A sequence's name and the index of a frame in it."""
 
 
 def write_evaluate_report(
@@ -40,7 +40,7 @@ def write_evaluate_report(
     *,
     executor: Executor | None = None,
 ) -> None:
-    """Writes report.html beside the scores. If none is wanted, that of earlier scores is removed."""
+    """Writes report.html beside the scores. With `report.num_samples=0`, it deletes an earlier report instead."""
     url = storage.join(config.output, NAME)
     if config.report.num_samples == 0:
         ownership.delete_file(config.output, NAME)
@@ -54,7 +54,7 @@ def write_evaluate_report(
 def evaluation_report(
     config: EvaluateConfig, samples: Sequence[Sample], table: pa.Table, summary: Mapping[str, Any]
 ) -> Report:
-    """The report's content; `table` is scores.parquet."""
+    """Returns the content of an evaluation's report. `table` holds the rows of scores.parquet."""
     protocol, missing = summary["protocol"], summary["missing_sequences"]
     return Report(
         title=f"Scores on {summary['dataset']}",
@@ -78,19 +78,19 @@ def evaluation_report(
 
 
 def read_score_table(url: str) -> pa.Table:
-    """The scores that gwm evaluate wrote into a folder."""
+    """Reads scores.parquet from an output folder of `gwm evaluate`."""
     with storage.open_read(storage.join(url, "scores.parquet")) as file:
         return pq.read_table(file)
 
 
 def frame_scores(table: pa.Table) -> dict[Frame, float]:
-    """J of every frame under the protocol that was asked for."""
+    """Returns the J of every frame under the requested protocol."""
     columns = (table[name].to_pylist() for name in ("sequence", "frame_index", "j"))
     return {(sequence, index): score for sequence, index, score in zip(*columns, strict=True)}
 
 
 def score_tables(table: pa.Table, summary: Mapping[str, Any]) -> ScoreTables:
-    """The section on scores, from scores.parquet and summary.json of an evaluation."""
+    """Returns the report's section on scores, built from an evaluation's scores.parquet and summary.json."""
     figures = {}
     for protocol, found in summary["protocols"].items():
         values = {"j_mean": found["j_mean"], **found["statistics"]}
@@ -107,7 +107,7 @@ def _sequence_scores(name: str, frames: pa.Table, summary: Mapping[str, Any]) ->
     asked, protocols = summary["protocol"], summary["protocols"]
     j = {protocol: frames["j" if protocol == asked else f"j_{protocol}"].to_numpy() for protocol in protocols}
     worst = int(np.nanargmin(j[asked]))
-    if summary["dataset"] == IMAGES:  # they have no order of their own
+    if summary["dataset"] == IMAGES:  # single images have no order
         j = {protocol: np.sort(scores)[::-1] for protocol, scores in j.items()}
     means = {
         protocol: found["sequences"][name]
@@ -124,7 +124,7 @@ def _sequence_scores(name: str, frames: pa.Table, summary: Mapping[str, Any]) ->
 
 
 def extreme_samples(scored: Iterable[ScoredFrames], table: pa.Table, num_samples: int) -> list[Sample]:
-    """The worst and the best of the scored frames, with the masks that these have kept."""
+    """Returns the report samples of the frames with the lowest and the highest J, each with its score."""
     j = frame_scores(table)
     chosen = extreme_frames(j, num_samples)
     samples = []
@@ -137,7 +137,7 @@ def extreme_samples(scored: Iterable[ScoredFrames], table: pa.Table, num_samples
 
 
 def extreme_frames(j: Mapping[Frame, float], num_frames: int) -> set[Frame]:
-    """Frames with the lowest and with the highest J, half of each, from one sequence after another."""
+    """Selects up to `num_frames` frames, half with the lowest J and half with the highest, across the sequences."""
     ranked = sorted((frame for frame in j if not np.isnan(j[frame])), key=lambda frame: (j[frame], frame))
     lowest = _in_turn(ranked)[: num_frames - num_frames // 2]
     highest = [frame for frame in _in_turn(ranked[::-1]) if frame not in lowest]
@@ -145,7 +145,7 @@ def extreme_frames(j: Mapping[Frame, float], num_frames: int) -> set[Frame]:
 
 
 def _in_turn(frames: Sequence[Frame]) -> list[Frame]:
-    """The frames in rounds: the first of each sequence, then the second of each."""
+    """Interleaves frames by sequence: the first of each sequence, then the second of each, and so on."""
     sequences: dict[str, list[Frame]] = {}
     for frame in frames:
         sequences.setdefault(frame[0], []).append(frame)

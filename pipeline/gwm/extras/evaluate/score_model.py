@@ -1,4 +1,4 @@
-"""Scores of a model: of every frame of a sequence, or of single images, against their ground truth."""
+"""Runs a model on the frames of a sequence, or on single images, and scores its masks against the ground truth."""
 
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple, cast
@@ -30,15 +30,15 @@ from gwm_model.inference.predictor import Predictor, VideoPredictor
 from gwm_model.inference.video_decision import VideoDecision
 
 FRAMES_AT_ONCE = 8
-"""At least so many are read together."""
+"""The smallest batch size in which frames are read."""
 SIDES_AT_ONCE = 16
 
 
 class ScoreModel(ScoreSequence):
     """Scores a model on a sequence under every protocol, from one forward pass.
 
-    The scores are `j_label_free`, `j_paper`, `j_oracle`, and `f_label_free` and what else single images are scored by;
-    not a number outside a protocol's frames.
+    The scores are `j_label_free`, `j_paper`, `j_oracle` and `f_label_free`, and for single images also the other scores
+    of `image_scores`. A score is NaN for a frame that its protocol leaves out.
     """
 
     has_network = True
@@ -55,7 +55,7 @@ class ScoreModel(ScoreSequence):
         self._has_video_mode = self._model.capabilities.has_video_mode
 
     def work(self, unit: FramesToScore) -> Iterator[ScoredFrames]:
-        """The scores of the masks that the model makes of the frames."""
+        """Segments a unit's frames with the model, and yields their scores."""
         samples = list[Sample]()
         with as_gwm_error((UnitError, FloatingPointError), f"{unit.sequence} cannot be scored"):
             scores = list(self._score(unit, samples))
@@ -65,7 +65,7 @@ class ScoreModel(ScoreSequence):
         )
 
     def _score(self, unit: FramesToScore, samples: list[Sample]) -> Iterator[Scores]:
-        """The frames' scores; what could be drawn of them is added to `samples`."""
+        """Yields each frame's scores, and appends the frame's report sample to `samples` if a report is wanted."""
         if self._has_video_mode:
             scorer = ModelScorer(self._config, cast("VideoPredictor", self._predictor))
             frames = scorer.frames(unit, with_regions=True)
@@ -80,7 +80,10 @@ class ScoreModel(ScoreSequence):
             yield _inside(scores, unit, number) | truth_checks(prediction.mask, truth, void)
 
     def _sides(self, output: ModelOutput) -> Int64[Tensor, " K"]:
-        """Returns the side of each region in the frame's own cut. Without features, there are only two regions."""
+        """Returns each region's side (0 or 1) when the frame's regions are split in two by this frame's features alone.
+
+        An output without features has only two regions.
+        """
         if not isinstance(output, NetworkOutput) or output.features is None:
             return torch.arange(2)
         features = output.features[None].cpu()
@@ -98,13 +101,13 @@ class ScoredFrame(NamedTuple):
 
 
 class ModelScorer:
-    """Makes a model's masks as `gwm segment` does, and scores them: for `gwm evaluate`, and for `validation=`."""
+    """Predicts a model's masks as `gwm segment` does and scores them, for `gwm evaluate` and for `validation=`."""
 
     def __init__(self, config: EvaluateConfig, finder: VideoPredictor) -> None:
         self._config, self._finder = config, finder
 
     def frames(self, unit: FramesToScore, *, with_regions: bool = False) -> Iterator[ScoredFrame]:
-        """Yields each frame's result; UnitError if one cannot be read."""
+        """Yields each frame's prediction, ground truth and scores. Raises UnitError if a frame cannot be read."""
         score = mask_scores if unit.is_video else image_scores
         positions, finder = list(unit.frame_index), self._finder
         for part, decision in self._batches(unit):
@@ -133,7 +136,10 @@ class ModelScorer:
         return read_video_flow(str(self._config.flow), unit.sequence, positions) if uses_flow else None
 
     def _batches(self, unit: FramesToScore) -> Iterator[tuple[slice, VideoDecision | None]]:
-        """The frames that are scored, in batches with one decision on the object; single images have none."""
+        """Yields a slice for each batch of frames to score, with the batch's decision on which regions are the object.
+
+        The decision is None for single images.
+        """
         positions, size = unit.frame_index, max(FRAMES_AT_ONCE, self._finder.batch_size)
         if not (unit.is_video and self._finder.needs_anchors):
             of_all = VideoDecision.second_region(self._finder.device) if unit.is_video else None
@@ -152,7 +158,10 @@ class ModelScorer:
                 yield from ((part, decision) for part in _slices(start, stop, size))
 
     def _load(self, unit: FramesToScore, positions: Sequence[int], truth: Mask) -> LoadedImages:
-        """Reads images as `gwm segment` does; a video has the shape of its ground truth. UnitError if one fails."""
+        """Reads images as `gwm segment` does, and raises UnitError if one fails.
+
+        A video's frames are taken to have the size of their ground truth.
+        """
         files, limits = unit.images.pick(positions), self._config.decode
         if unit.is_video or files.kind != "files":
             loaded = load_frames(files, truth.shape, self._finder.inputs, limits)
@@ -190,11 +199,12 @@ def protocol_scores(
     labels: Int64[Tensor, " K"],
     truth: Mask,
 ) -> Scores:
-    """J of one frame under each protocol, from region probabilities at the ground truth's size.
+    """Returns one frame's scores under each protocol, from region probabilities at the ground truth's size.
 
-    label_free: given, of the object as `gwm segment` finds it. paper: of the sides of `labels`, the frame's own
-    cut, the one nearer to the truth. oracle: of all bipartitions' sides. As in the paper's code, the last two lack
-    the postprocessing of the object's mask and count two empty masks as 0, so they may be below label_free.
+    `label_free` holds the scores of the object as `gwm segment` finds it, which are passed through. The protocol
+    `paper` takes the better J of the two sides of `labels`, the frame's own split of its regions. The protocol `oracle`
+    takes the best J of any side of any bipartition. As in the paper's code, these two do not postprocess the object's
+    mask and score two empty masks as 0, so they may be below `label_free`.
     """
     sides = torch.stack([labels, 1 - labels])
     splits = bipartitions(len(regions), regions.device)
@@ -207,7 +217,7 @@ def protocol_scores(
 
 
 def _best(regions: Float[Tensor, "K H W"], truth: Mask, sides: Int64[Tensor, "S K"]) -> float:
-    """The highest J of the sides (sets of regions, 1 = member); 0 if mask and truth are empty."""
+    """Returns the highest J among the region sets in `sides`, where 1 marks a member. Two empty masks score 0."""
     pixels = regions.flatten(1)
     best = 0.0
     for some in torch.split(sides, SIDES_AT_ONCE):
@@ -218,12 +228,12 @@ def _best(regions: Float[Tensor, "K H W"], truth: Mask, sides: Int64[Tensor, "S 
 
 
 def _inside(scores: Scores, unit: FramesToScore, number: int) -> Scores:
-    """The scores, not a number for a protocol that leaves this frame out."""
+    """Returns a frame's scores with NaN for each protocol that leaves the frame out."""
     counts = {name: unit.in_official if name.endswith("_label_free") else unit.in_paper for name in scores}
     return {name: score if counts[name][number] else float("nan") for name, score in scores.items()}
 
 
 def regions_of(found: Float[Tensor, "K H W"]) -> list[Mask]:
-    """Each region where it is the most probable one."""
+    """Returns a mask for each region, of the pixels where that region is the most probable."""
     nearest = found.max(0).indices.cpu().numpy()  # `argmax` is many times slower along this axis
     return [np.equal(nearest, region) for region in range(len(found))]

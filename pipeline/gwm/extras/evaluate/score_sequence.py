@@ -1,4 +1,4 @@
-"""Scores of given masks: of every frame of a sequence, or of single images, against their ground truth."""
+"""Scores existing masks of a sequence's frames, or of single images, against their ground truth."""
 
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -19,16 +19,16 @@ from gwm.report.page import Sample
 
 
 class ScoreSequence(Stage[FramesToScore, ScoredFrames]):
-    """The stage of `gwm evaluate`, for given masks or for a model (`score_model.py`)."""
+    """The base class of the stages of `gwm evaluate` that score existing masks or a model (`score_model.py`)."""
 
     @classmethod
     def name(cls) -> str:
-        """Both have one place."""
+        """Returns the stage name that all subclasses share, so that they have the same placement."""
         return "score_sequence"
 
 
 class ScoreMasks(ScoreSequence):
-    """Scores given masks: `j` and `f`; more of single images.
+    """Scores existing masks with J and F, and single images also with pixel accuracy and F_beta.
 
     A mask of another size than its ground truth is sampled at the centres of the truth's pixels.
     """
@@ -38,7 +38,7 @@ class ScoreMasks(ScoreSequence):
         self._url, self._kind = predictions.url, predictions.kind
 
     def work(self, unit: FramesToScore) -> Iterator[ScoredFrames]:
-        """The scores of the frames' masks."""
+        """Reads the masks of a unit's frames, and yields their scores."""
         score = mask_scores if unit.is_video else image_scores
         masks = read_predictions(self._url, self._kind, unit.masks, self._limits, soft=not unit.is_video)
         scores, samples, num_resized = list[Scores](), list[Sample](), 0
@@ -54,7 +54,7 @@ class ScoreMasks(ScoreSequence):
 
 
 def sample_of(unit: FramesToScore, number: int, mask: Mask, regions: Sequence[Mask] = ()) -> Sample:
-    """A frame as a report's sample, with its mask and its regions."""
+    """Returns a frame as a report sample, with its mask and its regions."""
     position = int(unit.frame_index[number])
     return Sample(
         name=unit.sequence if unit.is_video else unit.names[number],
@@ -68,9 +68,9 @@ def sample_of(unit: FramesToScore, number: int, mask: Mask, regions: Sequence[Ma
 
 
 def extremes(samples: list[Sample], j: Sequence[Any], num_samples: int) -> list[Sample | None]:
-    """Those of the frames with the lowest and the highest J that `num_samples` may show, of each a half.
+    """Keeps the samples with the lowest and the highest J, half of `num_samples` each, and sets the others to None.
 
-    Equal scores stay in the order of the frames, as in the report's choice among all of them.
+    Frames with equal scores keep their order, as they do when the report chooses among all frames.
     """
     counted = [number for number in np.argsort(j, kind="stable") if not np.isnan(j[number])]
     half = (num_samples + 1) // 2

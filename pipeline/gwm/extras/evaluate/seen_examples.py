@@ -19,7 +19,7 @@ NUM_NAMED = 3
 def seen_examples(config: EvaluateConfig, scored: Iterable[Picture]) -> dict[str, Any]:
     """Warns if the scored model, or that of the scored masks, was fitted to some of these images.
 
-    Returns `examples_scored` and `warning` for the summary, or nothing. `config.model` is a folder.
+    Returns `examples_scored` and `warning` for the summary, or an empty dict. `config.model` must be a folder.
     """
     examples = _example_images(config)
     if not examples:

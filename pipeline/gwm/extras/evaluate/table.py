@@ -1,4 +1,4 @@
-"""The scores of a data set: a row for each frame, and means by sequence and protocol."""
+"""Builds the table of a data set's scores, with a row for each frame, and its means by sequence and protocol."""
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -29,7 +29,7 @@ FIGURES = {
     "f_beta": "F_beta",
     "max_f_beta": "max F_beta",
 }
-"""Means and statistics of a protocol, and what people read."""
+"""The report's label for each of a protocol's means and statistics."""
 SCORE_SCHEMA = pa.schema(
     [
         pa.field("sequence", pa.string(), nullable=False),
@@ -43,25 +43,27 @@ SCORE_SCHEMA = pa.schema(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProtocolScores:
-    """Means under one protocol, in [0, 1], over sequences or frames, by the data set's convention."""
+    """The mean scores under one protocol, in [0, 1], over sequences or frames as the data set prescribes."""
 
     j_mean: float
     sequences: Mapping[str, float]
-    """Mean J by sequence."""
+    """The mean J of each sequence."""
     num_frames: Mapping[str, int]
-    """Number of scored frames, by sequence."""
+    """The number of scored frames in each sequence."""
     statistics: Mapping[str, float]
-    """`j_recall`, `j_decay`, and where contours were scored `f_mean`, `f_recall`, `f_decay`: means over sequences.
+    """The means `j_recall` and `j_decay`, and if contours were scored also `f_mean`, `f_recall` and `f_decay`.
 
-    Single images have `accuracy`, `f_beta` and `max_f_beta`, and no decay.
+    Recall and decay are averaged over sequences. Single images have `accuracy`, `f_beta` and `max_f_beta`, and no
+    decay.
     """
 
 
 def score_table(scored: Iterable[ScoredFrames], protocol: str) -> pa.Table:
-    """scores.parquet: sequence, frame_index, frame, j, f and a model's other protocols; sorted, one row a frame.
+    """Returns the table for scores.parquet, with a row for each frame, sorted by sequence and frame index.
 
-    `j` and `f` are the scores under `protocol`, and NaN for a frame that the protocol leaves out; `paper` and `oracle`
-    choose by J and have no `f`. Single images also have `accuracy`, `f_beta` and `f_beta_curve`, F_beta at the
+    Its columns are `sequence`, `frame_index`, `frame`, `j`, `f`, and a model's scores under the other protocols. `j`
+    and `f` are the scores under `protocol`, and NaN for a frame that the protocol leaves out; `paper` and `oracle`
+    choose by J and have no `f`. Single images also have `accuracy`, `f_beta` and `f_beta_curve`, which is F_beta at the
     thresholds k/255, k = 1 to 254. Masks of `gwm segment` have their `quality`.
     """
     frames = sorted(
@@ -74,7 +76,7 @@ def score_table(scored: Iterable[ScoredFrames], protocol: str) -> pa.Table:
 
 
 def doubts(scores: pa.Table) -> Iterator[str]:
-    """Sentences about ground truth that may not mean what its files say."""
+    """Yields warnings about ground truth that may be misread: empty, all object, or inverted relative to the masks."""
     area, frames = np.asarray(scores["truth_area"]), scores["frame"].to_pylist()
     for what, is_so in (("has no object in", area == 0), ("is nothing but object in", area == 1)):
         if is_so.any():
@@ -89,14 +91,14 @@ def doubts(scores: pa.Table) -> Iterator[str]:
 
 
 def protocol_means(scores: pa.Table, truth: GroundTruth, protocol: str) -> dict[str, ProtocolScores]:
-    """Means under every protocol that was scored; `protocol` comes first."""
+    """Returns the mean scores under every protocol that was scored, with `protocol` first."""
     scored = [name for name in MODEL_PROTOCOLS if f"j_{name}" in scores.column_names and name != protocol]
     columns = {protocol: ""} | {name: f"_{name}" for name in scored}
     return {name: _means(scores, truth, suffix) for name, suffix in columns.items()}
 
 
 def score_summary(means: Mapping[str, ProtocolScores], truth: GroundTruth) -> dict[str, Any]:
-    """The scores in summary.json; its means are those of the first protocol."""
+    """Returns the scores for summary.json. The top-level means are those of the first protocol."""
     protocol, asked = next(iter(means.items()))
     return {
         "dataset": truth.dataset,
@@ -111,7 +113,7 @@ def score_summary(means: Mapping[str, ProtocolScores], truth: GroundTruth) -> di
 
 
 def score_metrics(means: Mapping[str, ProtocolScores]) -> dict[str, float]:
-    """The means as tracked metrics: j_PROTOCOL, its statistics, and j_PROTOCOL/SEQUENCE."""
+    """Returns the means as MLflow metrics, named j_PROTOCOL, STATISTIC_PROTOCOL and j_PROTOCOL/SEQUENCE."""
     metrics = {f"j_{protocol}": scores.j_mean for protocol, scores in means.items()}
     for protocol, scores in means.items():
         metrics |= {f"{name}_{protocol}": value for name, value in scores.statistics.items()}
@@ -120,17 +122,17 @@ def score_metrics(means: Mapping[str, ProtocolScores]) -> dict[str, float]:
 
 
 def quality_correlation(scores: pa.Table) -> dict[str, float]:
-    """Spearman's rank correlation of the masks' quality with J, for the summary; empty where it does not exist."""
+    """Returns Spearman's rank correlation of mask quality with J for the summary, or an empty dict if undefined."""
     if "quality" not in scores.column_names:
         return {}
     columns = np.asarray([scores["quality"], scores["j"]])
-    if not (np.ptp(columns, axis=1) > 0).all():  # all equal, or not a number
+    if not (np.ptp(columns, axis=1) > 0).all():  # all equal, or NaN
         return {}
     return {"quality_correlation": float(np.corrcoef([_ranks(column) for column in columns])[0, 1])}
 
 
 def _ranks(values: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
-    """The place of each value among all; equal ones share the middle of theirs."""
+    """Returns the rank of each value. Equal values share the mean of their ranks."""
     _, places, counts = np.unique(values, return_inverse=True, return_counts=True)
     return (np.cumsum(counts) - counts / 2)[places]
 
@@ -142,7 +144,7 @@ def write_scores(running: JobRun, table: pa.Table, metrics: Mapping[str, float])
 
 
 def parquet_bytes(table: pa.Table) -> bytes:
-    """The table as a Parquet file."""
+    """Encodes a table as a Parquet file with zstd compression."""
     return manifest.parquet_bytes(table, compression="zstd")
 
 
@@ -165,14 +167,14 @@ def _means(scores: pa.Table, truth: GroundTruth, suffix: str) -> ProtocolScores:
 
 
 def _image_statistics(scores: pa.Table, suffix: str) -> dict[str, float]:
-    """Means over all images; the maximum is that of the mean F_beta over the thresholds."""
+    """Returns the mean accuracy and F_beta of all images, and the maximum of their mean F_beta over the thresholds."""
     means = {name: float(np.mean(scores[f"{name}{suffix}"])) for name in ("accuracy", "f_beta")}
     curves = np.asarray(scores[f"{CURVE}{suffix}"].combine_chunks().flatten())
     return means | {"max_f_beta": float(curves.reshape(scores.num_rows, -1).mean(0).max())}
 
 
 def _by_sequence(scores: pa.Table, column: str) -> dict[str, list[float]]:
-    """The scores that count, in the frames' order; empty where there is no such column."""
+    """Returns a column's scores by sequence, in frame order and without NaNs, or an empty dict if it is missing."""
     frames: dict[str, list[float]] = {}
     if column not in scores.column_names:
         return frames
@@ -187,7 +189,7 @@ def _mean_of(statistic: Callable[[Sequence[float]], float], frames: Mapping[str,
 
 
 def _rows(scored: ScoredFrames, protocol: str) -> Iterator[dict[str, Any]]:
-    """A row for each frame, with the asked protocol's scores under their plain names."""
+    """Yields a row for each frame, in which the requested protocol's scores also appear without a suffix."""
     frames = scored.frames
     for number, scores in enumerate(scored.scores):
         suffix = "" if "j" in scores else f"_{protocol}"

@@ -1,4 +1,7 @@
-"""HOTA (Luiten et al., IJCV 2021) and IDF1 (Ristani et al., 2016) of boxes. Tests compare them with TrackEval's."""
+"""Computes the tracking metrics HOTA (Luiten et al., IJCV 2021) and IDF1 (Ristani et al., 2016) of boxes.
+
+Tests compare the results with TrackEval's.
+"""
 
 from collections.abc import Iterator
 
@@ -9,13 +12,13 @@ from scipy.optimize import linear_sum_assignment
 from gwm_model.postprocessing.boxes import ious
 
 Rows = Float[np.ndarray, "_ 6"]
-"""Frame, number, and the left, top, right and bottom edge of each box."""
+"""A row for each box: its frame, its track ID, and its left, top, right and bottom edge."""
 THRESHOLDS = np.arange(1, 20) / 20 - 1e-12
 SCORES = ("hota", "det_a", "ass_a", "idf1")
 
 
 def overlaps(truth: Rows, found: Rows) -> Iterator[tuple[np.ndarray, np.ndarray, np.ndarray]]:
-    """For each frame that both have: the positions of its rows in each, and the IoU of each pair."""
+    """Yields, for each frame with true and predicted boxes, the row indices of both and the IoU of each pair."""
 
     def by_frame(rows: Rows) -> dict[float, np.ndarray]:
         order = np.argsort(rows[:, 0], kind="stable")
@@ -29,7 +32,7 @@ def overlaps(truth: Rows, found: Rows) -> Iterator[tuple[np.ndarray, np.ndarray,
 
 
 def track_scores(truth: Rows, found: Rows) -> dict[str, float | int]:
-    """The SCORES of one video as fractions, and how many objects were found and are true."""
+    """Returns one video's HOTA, DetA, AssA and IDF1 as fractions, and its numbers of predicted and true tracks."""
     (_, true_ids, true_lengths), (_, ids, lengths) = (
         np.unique(rows[:, 1], return_inverse=True, return_counts=True) for rows in (truth, found)
     )

@@ -1,4 +1,4 @@
-"""Scores a trained model beside the built-in one on the `validation` images of `gwm train`: true masks or objects."""
+"""Scores a trained and the built-in model against the true masks or objects in `validation=` of `gwm train`."""
 
 import posixpath
 from collections import defaultdict
@@ -40,16 +40,16 @@ MAX_IMAGES = 200
 
 
 class Validated(NamedTuple):
-    """The result of a validation."""
+    """The scores and report samples from validating a trained model."""
 
     scores: dict[str, Any]
-    """The summary's `validation`. Its `builtin` and `trained` are J, or box AP50 if it has `objects`."""
+    """The summary's entry `validation`. Its `builtin` and `trained` are J, or box AP50 if it has the key `objects`."""
     samples: list[Sample]
     """The images with the trained model's objects, from the worst to the best; none if there are no objects to show."""
 
     @property
     def metrics(self) -> dict[str, float]:
-        """The scores under their names in MLflow."""
+        """The validation scores by their metric names in MLflow."""
         by_model = self.scores.get("objects") or {
             name: {"j": self.scores[name]} for name in ("trained", "builtin")
         }
@@ -58,7 +58,7 @@ class Validated(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ValidationImages:
-    """Frames or images with true masks, or else images with true objects, and the built-in model."""
+    """A validation set with true masks or true objects, and the built-in model to compare with."""
 
     config: EvaluateConfig
     """The options with which `gwm evaluate` scores this ground truth by default."""
@@ -68,7 +68,7 @@ class ValidationImages:
 
     @staticmethod
     def open(data: str, classes: Sequence[str] = ()) -> "ValidationImages":
-        """Finds the images, so that a wrong path is refused before training."""
+        """Finds the validation images and their ground truth, so that a wrong path is refused before training."""
         config = EvaluateConfig(data=data, output="")
         with as_gwm_error(GwmError, f"validation={data} cannot be used"):
             truth = find_object_truth(AUTO, data, classes) or read_layout(_layout_of(data), data)
@@ -84,7 +84,7 @@ class ValidationImages:
         return ValidationImages(config, builtin_segmenter(), truth, planned)
 
     def score(self, trained: Segmenter) -> Validated:
-        """Scores both models as `gwm evaluate` does."""
+        """Scores the trained and the built-in model on the validation images, as `gwm evaluate` does."""
         finders = {
             "builtin": ObjectFinder(segmenter=self.builtin),
             "trained": ObjectFinder(segmenter=trained),
@@ -123,9 +123,10 @@ class ValidationImages:
 
 
 def _layout_of(data: str) -> str:
-    """Of the two layouts that share their folders, takes the one in which frames may lack ground truth.
+    """Returns the name of the layout that `data` has, and fbms59 if both it and segtrackv2 fit.
 
-    They give equal scores, and `gwm train` has no option to choose.
+    These two share their folders and give equal scores, and `gwm train` has no option to choose. In fbms59, frames may
+    lack ground truth.
     """
     try:
         return found_layout(data)
@@ -136,7 +137,7 @@ def _layout_of(data: str) -> str:
 
 
 def _some_of(planned: Sequence[FramesToScore]) -> list[FramesToScore]:
-    """Up to MAX_IMAGES of the frames that `gwm evaluate` scores by default, evenly spread."""
+    """Returns up to MAX_IMAGES evenly spaced frames of those that `gwm evaluate` scores by default."""
     counted = [unit.where(unit.in_official) for unit in planned]
     chosen = {*anchor_positions(sum(len(unit.names) for unit in counted), MAX_IMAGES)}
     numbers = count()

@@ -12,9 +12,9 @@ const HINTS = {
   eraser: "Wipe away what does not belong to the object.",
 }
 let pictures = [], withoutSam = null, current, image, tool, drag, pointer, isHidden = false
-let prompt = null  // of the object that SAM draws: its box, its clicks, and the mask without it
-let turn = Promise.resolve()  // actions wait for each other
-const unsent = new Map()  // by picture: its latest PNG, or null to delete it
+let prompt = null  // the SAM prompt of the current object: its box, its clicks, and the mask before it was added
+let turn = Promise.resolve()  // the queue that runs actions one at a time
+const unsent = new Map()  // the unsaved change of each picture: its latest PNG, or null to delete its example
 let sending = null, filling = null
 
 const inTurn = action => turn = turn.then(action).catch(error => say(error.message, true))
@@ -24,7 +24,7 @@ function say(text, isFault = false) {
   $("message").className = isFault ? "fault" : ""
 }
 
-// A note stands where a picture is not there yet, or could not be made.
+// Sets the text of a note, which stands in for a picture that is still loading or has failed.
 function write(note, text, isFault = false) {
   return Object.assign(note, { textContent: text, className: isFault ? "note fault" : "note", hidden: !text })
 }
@@ -176,7 +176,7 @@ function choose(name) {
   say(HINTS[tool])
 }
 
-// One after another: a browser has few connections to a server, and saving must not wait for one.
+// Loads the comparison pictures one at a time: a browser has few connections to a server, and saving must not wait.
 async function fill(places) {
   for (const { note, path, when } of places) {
     if (!note.isConnected) return  // gwm has learned again

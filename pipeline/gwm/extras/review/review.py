@@ -1,7 +1,7 @@
-"""gwm review: a page on this machine, on which masks are accepted or corrected, and so become examples.
+"""Runs `gwm review`: a local web page on which users accept or correct masks, which then become examples.
 
-The page writes files, and any other page in the same browser can send it requests. So it answers only under its own
-names, which keeps out a domain that resolves to this machine, and changes nothing for another origin.
+The server writes files, and any other page in the same browser can send it requests. It therefore answers only to its
+own host names, which blocks DNS rebinding, and refuses changes that come from another origin.
 """
 
 import asyncio
@@ -55,11 +55,11 @@ class ReviewConfig:
     masks: str
     """A mask dataset written by gwm segment."""
     examples: str | None = None
-    """The folder of the examples; none is that with which the masks were made, or else MASKS-examples."""
+    """The folder of the examples. The default is the folder that the masks were made with, or else MASKS-examples."""
     images: str | None = None
-    """The images or videos of the masks, where they are elsewhere than when gwm segment read them."""
+    """The images or videos that the masks were made from, if they have moved since gwm segment read them."""
     host: str = "127.0.0.1"
-    """The address that it answers at. Whoever reaches it sees the images, and can write examples."""
+    """The address that the server listens on. Anyone who can reach it can see the images and write examples."""
     port: int = 8001
     device: Device = "auto"
     decode: DecodeLimits = DecodeLimits()  # noqa: RUF009  it is frozen
@@ -69,7 +69,7 @@ class ReviewConfig:
 
 
 def review(config: ReviewConfig) -> None:
-    """Answers until it is stopped."""
+    """Serves the review page for a mask dataset until the process is stopped."""
     session = open_session(config)
     sentence = (
         f"open http://{config.host}:{config.port} to correct masks, which are saved in {session.folder}."
@@ -78,7 +78,7 @@ def review(config: ReviewConfig) -> None:
 
 
 def open_session(config: ReviewConfig) -> ReviewSession:
-    """The session of a mask dataset; GwmError if its model, its images or its examples cannot be had."""
+    """Opens a review session for a mask dataset. Raises GwmError if its model, images or examples are unavailable."""
     masks = with_inputs_nearby(Dataset.read(config.masks, kind="masks"))
     images = storage.absolute(config.images or masks.record.inputs)
     given = config.examples or masks.record.text("examples")
@@ -121,7 +121,7 @@ def open_session(config: ReviewConfig) -> ReviewSession:
 
 
 def make_app(session: ReviewSession, host: str) -> web.Application:
-    """The server of a session."""
+    """Returns the web application that serves a review session's page and routes."""
     routes, app = _Routes(session), web.Application(middlewares=[_guard(host)], client_max_size=2**23)
     app.add_routes(
         [
@@ -164,13 +164,21 @@ def _guard(host: str) -> Any:
 
 
 def _is_from_the_page(request: web.Request) -> bool:
-    """Behind a proxy, the page may have https and another name; no page can set the browser's `Sec-Fetch-Site`."""
+    """Returns whether a request comes from the review page itself, and not from another origin.
+
+    Behind a proxy, the page may use https and another host name. The browser's `Sec-Fetch-Site` header, which no page
+    can set, covers that case.
+    """
     own = (f"http://{request.host}", f"https://{request.host}")
     return request.headers.get("Origin") in own or request.headers.get("Sec-Fetch-Site") == "same-origin"
 
 
 def _is_own_name(asked: str, host: str) -> bool:
-    """Whether a Host header names this machine; nobody can make an address in digits lead to another one."""
+    """Returns whether a Host header names this machine.
+
+    An IP address cannot be rebound to another machine. Any is accepted, except that a server on loopback accepts only
+    loopback addresses.
+    """
     name = (asked.partition("]")[0].lstrip("[") if asked.startswith("[") else asked.partition(":")[0]).lower()
     with suppress(ValueError):
         return ipaddress.ip_address(name).is_loopback or host not in ("127.0.0.1", "localhost", "::1")
@@ -183,7 +191,7 @@ class _Routes:
     def __init__(self, session: ReviewSession) -> None:
         self._session = session
         self._writer, self._learner = ThreadPoolExecutor(1), ThreadPoolExecutor(1)
-        """Examples are written in their order, and never wait for a network."""
+        """One thread writes examples and another learns, so that writes keep their order and never wait for a model."""
         self._learner.submit(session.get_ready)
 
     def _name(self, request: web.Request) -> str:
@@ -250,6 +258,6 @@ class _Routes:
 
 
 def _coloured(mask: Mask) -> web.Response:
-    """A mask as the page draws it: one colour, and transparent outside."""
+    """Returns a response with a mask as the page draws it: a PNG of one colour, transparent outside the mask."""
     pixels = np.multiply(mask[..., None], (*COLOUR, 255)).astype(np.uint8)
     return web.Response(body=encode_cutout(pixels, ".png"), content_type="image/png")

@@ -1,4 +1,7 @@
-"""What `gwm review` shows, saves and learns; the page and its routes are in `extras/review/review.py`."""
+"""The session of `gwm review`, which predicts masks, saves examples and learns from them.
+
+The page and its routes are in `extras/review/review.py`.
+"""
 
 import hashlib
 import shlex
@@ -40,19 +43,19 @@ from gwm_model.inference.object_finder import ObjectFinder
 from gwm_model.postprocessing.sam import Box, Click, load_sam
 
 NUM_SHOWN, NUM_COMPARED = 40, 4
-"""Pictures to label, and others that show what learning has changed."""
+"""The number of pictures offered for labelling, and the number shown before and after learning."""
 
 
 class ReviewSession:
-    """The pictures of a mask dataset, and the folder of their examples. The folder is all its lasting state."""
+    """The pictures of a mask dataset under review, and their examples. Only the examples' folder outlasts a session."""
 
     def __init__(self, masks: Dataset, images: str, folder: str, limits: DecodeLimits, device: str) -> None:
-        """`see` must follow."""
+        """Loads the dataset's model. Call `see` before using the session."""
         self._masks, self._images, self._limits, self._device = masks, images, limits, device
         self._model = Model.open(nearby(str(masks.record.text("model")), masks.url))
         self.folder = folder
         self._finders = {0: ObjectFinder(segmenter=self._model.segmenter(device))}
-        """The dataset's model, and the latest one, by the number of its fit."""
+        """The dataset's model under the key 0, and the most recently fitted model under the number of its fit."""
         self._example = lru_cache(maxsize=MOST_EXAMPLES)(
             lambda name, mask: Example(*read_example(self.pictures[name], mask, limits))
         )
@@ -62,19 +65,22 @@ class ReviewSession:
         self._embedding = lru_cache(maxsize=4)(lambda name: load_sam(device).embed(self.read(name)[0]))
         self._predicted = lru_cache(maxsize=64)(self._predict)
         self.pictures: dict[str, Picture] = {}
-        """By names that stay the same when the server starts again."""
+        """The session's pictures, by IDs that stay the same when the server restarts."""
         self.examples: dict[str, ExampleMask] = {}
         self._written: dict[str, bytes] = {}
 
     def search(self) -> ExampleSearch:
-        """A search for the images of the examples that are there."""
+        """Reads the example masks in the folder, and returns a search for their images."""
         paths = mask_paths(self.folder) if storage.exists(self.folder) else []
         with as_gwm_error(UnitError, "examples"):
             masks = [sandboxed(self._limits, read_example_mask, self.folder, path) for path in paths]
         return ExampleSearch(masks, self._limits)
 
     def see(self, search: ExampleSearch, photographs: Sequence[Source], videos: Sequence[Source]) -> None:
-        """Takes the search that has watched all inputs, and those to learn from."""
+        """Selects the pictures to label and to compare, and registers the existing examples.
+
+        `search` must have watched all inputs. `photographs` and `videos` are the inputs to learn from.
+        """
         self._inputs = [*photographs, *videos]
         labelled = search.pictures(self._images)
         inputs = Inputs(self._images, self._limits, self._masks.root_for(self._images))
@@ -91,19 +97,19 @@ class ReviewSession:
         self._compared = [*map(_name, compared)]
 
     def take_over(self, search: ExampleSearch) -> None:
-        """Copies examples that lie elsewhere, as in a COCO file, into the folder."""
+        """Copies examples that are stored elsewhere, such as in a COCO file, into the session's folder as PNGs."""
         for picture, mask in search.pictures(self._images).items():
             png = encode_mask_png(read_with_full_mask(picture, mask, self._limits)[1])
             ownership.write_bytes(storage.join(self.folder, picture.mask_path), png, ownership.never)
 
     def mask(self, name: str) -> Mask:
-        """The example's mask, or else that of the latest model, at the size of the downscaled image."""
+        """Returns a picture's example mask, or else the latest model's mask, at the size of the downscaled image."""
         if saved := self.examples.get(name):
             return read_example(self.pictures[name], saved, self._limits)[1]
         return self._predicted(name, max(self._finders))
 
     def compared(self, name: str, *, is_after: bool) -> Mask:
-        """A picture's mask by the model of the dataset, or by the latest one."""
+        """Returns a picture's mask as predicted by the dataset's model, or with `is_after` by the latest model."""
         return self._predicted(name, max(self._finders) if is_after else 0)
 
     def _predict(self, name: str, finder: int) -> Mask:
@@ -111,14 +117,14 @@ class ReviewSession:
         return self._finders[finder].segment([image], [(image.shape[0], image.shape[1])])[0].mask
 
     def prompted(self, name: str, box: Box | None, clicks: Sequence[Click]) -> Mask:
-        """What SAM 2 makes of a box and clicks."""
+        """Returns the mask that SAM 2 predicts for a picture from a box and clicks."""
         logits = load_sam(self._device).offers(
             self._embedding(name), self.read(name)[0].shape[:2], box, clicks
         )
         return np.asarray(logits[0] > 0)
 
     def save(self, name: str, mask: Mask) -> None:
-        """Writes an example at its image's full size, in one piece."""
+        """Saves a mask as a picture's example. The PNG has the image's full size and is written atomically."""
         before = self.examples.get(name)
         path = before.path if before and suffix_of(before.path) == ".png" else self.pictures[name].mask_path
         png = encode_mask_png(resized_mask(mask, self.read(name)[1]))
@@ -132,13 +138,13 @@ class ReviewSession:
             ownership.delete(storage.join(self.folder, saved.path), self._keep_copy)
 
     def _keep_copy(self, url: str) -> bool:
-        """Allows the page to replace or delete an example, after copying it aside unless this session wrote it."""
+        """Backs up an example file unless this session wrote it, and returns True to allow replacing or deleting it."""
         if self._written.get(url) != storage.read_bytes(url):
             ownership.set_aside(url)
         return True
 
     def get_ready(self) -> tuple[ExampleLearner, list[Example]]:
-        """Computes the features that learning needs; what was computed before is kept."""
+        """Computes any features that learning still needs, and returns the learner and the examples."""
         with self._learning:
             if self._learner is None:
                 start = without_examples(self._model).to(self._device)
@@ -151,7 +157,7 @@ class ReviewSession:
 
     def learn(self) -> dict[str, Any]:
         """Fits a model to the examples; returns what to expect, pictures to compare, and the command for all inputs."""
-        read_example_masks(self.folder, self._limits)  # it refuses what the command would
+        read_example_masks(self.folder, self._limits)  # refuses the examples that gwm segment would refuse
         learner, examples = self.get_ready()
         with self._learning:
             segmenter = learner.learn(examples)
@@ -161,7 +167,7 @@ class ReviewSession:
         output = next(url for url in outputs if not storage.exists(url))
         options = [f"model={self._model.url}", f"examples={self.folder}"]
         if all(each.kind == "image" for each in self._inputs):
-            options.append("frames=false")  # numbered photographs stay so
+            options.append("frames=false")  # keeps numbered photographs from being read as a video
         return {
             "expectation": what_to_expect(asdict(segmenter.supervision) if segmenter.supervision else {}),
             "compared": [{"id": name, "title": self.pictures[name].title} for name in compared],

@@ -1,4 +1,4 @@
-"""`gwm.AddMasks`: gwm as one step of a Ray Data pipeline. It imports no Ray itself."""
+"""Provides `gwm.AddMasks`, which runs gwm as one step of a Ray Data pipeline. The module does not import Ray."""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -15,7 +15,7 @@ from gwm.formats.masks import mask_schema
 from gwm.formats.objects import single_image_fields
 
 Batch = TypeVar("Batch")
-"""A table of pyarrow, a dict of NumPy arrays, or a DataFrame of pandas."""
+"""A pyarrow table, a dict of NumPy arrays, or a pandas DataFrame."""
 
 COLUMNS = [
     field
@@ -28,7 +28,7 @@ class AddMasks:
     """A class for `Dataset.map_batches` that adds masks to rows of images, and keeps all other columns.
 
     The new columns are those of a mask shard: `height_px`, `width_px`, `mask_rle`, `area_fraction`, `quality`,
-    `object_score` and `error`. An image that cannot be read has only `error`, and costs no other image its mask.
+    `object_score` and `error`. An image that cannot be read has only `error`, and does not affect the other images.
     Objects are in `object_ids`, `objects_rle`, `object_confidences` and `object_boxes`. A model with classes adds
     `object_classes` and `object_class_ids`.
     """
@@ -47,9 +47,9 @@ class AddMasks:
 
         Args:
             model: as in `gwm.load`; None is the built-in general model.
-            column: holds a file's bytes, a path or URL, RGB pixels, or the `bytes` and `path` of Hugging Face datasets.
+            column: the column of images: file bytes, paths or URLs, RGB pixels, or Hugging Face's `bytes` and `path`.
             device: as in `gwm.load`: `auto` takes a GPU where `map_batches` has `num_gpus`.
-            prefix: goes before the names of the new columns, for rows that have such columns already.
+            prefix: a prefix for the names of the new columns, for rows that already have columns with those names.
             write_objects: whether to add the columns of objects; by default, if the model has an instance head.
             options: as in `gwm.load`.
         """
@@ -60,7 +60,10 @@ class AddMasks:
         self._fields = {field.name: field.with_name(prefix + field.name) for field in fields}
 
     def __call__(self, batch: Batch) -> Batch:
-        """The batch with the new columns; GwmError if it lacks the images' column, or has one of the new ones."""
+        """Returns the batch with the mask columns added.
+
+        Raises GwmError if the batch lacks the column of images, or already has one of the new columns.
+        """
         given: Any = batch
         is_arrow = isinstance(given, pa.Table)
         self._check(given.column_names if is_arrow else [*given])
@@ -95,7 +98,7 @@ class AddMasks:
 
 
 def _values(column: pa.ChunkedArray) -> list[Any]:
-    """A column's values in Python, where Arrow's tensors would be flat lists."""
+    """Returns an Arrow column's values as Python objects. Tensors become NumPy arrays instead of flat lists."""
     if isinstance(column.type, pa.FixedShapeTensorType):
         return [each.to_numpy() if each.is_valid else None for each in column]
     return [*column.to_pylist()]

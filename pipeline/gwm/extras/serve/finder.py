@@ -1,4 +1,4 @@
-"""`gwm.load`: a trained model that takes any image, and says where the object is.
+"""Provides `gwm.load`, which loads a trained model as a callable that finds the objects in any image.
 
 find = gwm.load("masks/model")
 found = find("photo.jpg")
@@ -66,7 +66,7 @@ Picture = (
     | npt.NDArray[Any]
     | torch.Tensor
 )
-"""A file's path or URL, its bytes or the open file; or an image of Pillow, an array [H, W, 3] or a tensor [3, H, W]."""
+"""An input image: a path, a URL, file bytes, an open file, a Pillow image, an array [H, W, 3] or a tensor [3, H, W]."""
 ONE_IMAGE = (str, os.PathLike, bytes, bytearray, memoryview, PIL.Image.Image)
 PIXELS = (np.ndarray, torch.Tensor)
 WANTED = "An image is a path, a URL, bytes, an image of Pillow, an array [H, W, 3] or a tensor [3, H, W], RGB in uint8"
@@ -76,7 +76,7 @@ OPTIONS = ("merge", "refine", "input_scales", "min_confidence", "tiles", "precis
 
 
 class BadImageError(GwmError):
-    """The fault lies with this image, and not with the storage or the machine."""
+    """An error that is caused by the image itself, and not by the storage or the machine."""
 
 
 @dataclass(frozen=True, eq=False, repr=False, init=False)
@@ -86,7 +86,7 @@ class Found(Prediction):
     image: Image
     """The image as a viewer shows it: sRGB [H, W, 3], upright."""
     original: Original
-    """The same as its file has it."""
+    """The image as it is stored in its file."""
 
     def __init__(
         self, image: Image, mask: Mask, quality: float, original: Original | None = None, **others: Any
@@ -96,10 +96,10 @@ class Found(Prediction):
         object.__setattr__(self, "original", original or Original(pixels=image))
 
     def cutout(self, *, crop: bool = False, background: Picture | None = None) -> PIL.Image.Image:
-        """The object on a transparent background, or before a colour as "white" or another image.
+        """Returns the object on a transparent background, or on `background`: a colour such as "white", or an image.
 
-        With `crop`, it is only the part of the image in which the object lies. `save` keeps the original's profile,
-        resolution and copyright.
+        With `crop`, the result is cropped to the object. Its `save` keeps the original's colour profile, resolution and
+        copyright.
         """
         if background is not None:
             background = (
@@ -108,11 +108,11 @@ class Found(Prediction):
         return cutout_picture(self.original, self.mask, crop=crop, background=background)
 
     def cutout_png(self) -> bytes:
-        """The PNG that `cutouts=true` writes. Unlike an image of Pillow, it keeps 16 bits."""
+        """Returns the cut-out as the PNG that `cutouts=true` writes. Unlike a Pillow image, it keeps 16 bits."""
         return cutout_file(self.original, self.mask)
 
     def _repr_jpeg_(self) -> bytes:
-        """The image with its mask, or with the instance head's objects, for notebooks."""
+        """Returns a JPEG for notebooks that shows the image with its mask, or with the instance head's objects."""
         size = picture_size(*self.mask.shape)
         shown = np.ascontiguousarray(resize_image(self.image, *size))
         if self.instances is None:
@@ -131,7 +131,7 @@ class Found(Prediction):
 
 
 class Finder:
-    """A trained model, whose `Predictor` is `object_finder`. Call it with an image, or with many."""
+    """A trained model to call with one image or with many. Its `Predictor` is `object_finder`."""
 
     def __init__(self, finder: Predictor, name: str, limits: DecodeLimits = LIMITS) -> None:
         self.object_finder, self.limits, self._name = finder, limits, name
@@ -153,9 +153,9 @@ class Finder:
     def __call__(self, images: Iterable[Picture]) -> Iterator[Found]: ...
 
     def __call__(self, images: Picture | Iterable[Picture]) -> Found | Iterator[Found]:
-        """The object of an image; of several images one after another, as they are asked for.
+        """Segments one image and returns its result, or segments several lazily and returns an iterator of results.
 
-        GwmError: one cannot be read. TypeError: it is no image, and the message says what is.
+        Raises GwmError if an image cannot be read, and TypeError, which lists the accepted types, for a non-image.
         """
         if (
             isinstance(images, ONE_IMAGE)
@@ -189,7 +189,7 @@ def load(
     revision: str | None = None,
     **options: Any,
 ) -> Finder:
-    """Loads the built-in model, or one that `gwm segment`, `adapt` or `train` has learned; GwmError if there is none.
+    """Loads the built-in model, or one from `gwm segment`, `adapt` or `train`. Raises GwmError if it is not found.
 
     Args:
         model: its folder, here or in a bucket, its name in an MLflow server as `models:/NAME/VERSION`, or a repository
@@ -212,7 +212,10 @@ def load(
 
 
 def _may_use_gpus() -> bool:
-    """False in a worker of Ray that has reserved none: Ray shows it those of other workers."""
+    """Returns whether this process may use GPUs.
+
+    A Ray worker that has reserved none may not, although Ray shows it the GPUs of other workers.
+    """
     ray = sys.modules.get("ray")
     if ray is None or not ray.is_initialized() or ray.get_runtime_context().worker.mode != ray.WORKER_MODE:
         return True
@@ -220,7 +223,10 @@ def _may_use_gpus() -> bool:
 
 
 def _open_model(model: str | Path | None, revision: str | None) -> Model:
-    """OWNER/NAME means a repository on the hub, if it has a revision or there is no folder OWNER here."""
+    """Opens the built-in model, or a model from a folder, from MLflow or from the Hugging Face hub.
+
+    OWNER/NAME means a repository on the hub if a revision is given, or if there is no local folder OWNER.
+    """
     owner = re.fullmatch(r"(\w[\w.-]*)/\w[\w.-]*", model) if isinstance(model, str) else None
     if revision is not None and owner is None:
         raise GwmError("revision= is for a model on the Hugging Face hub, which is named as OWNER/NAME.")
@@ -242,14 +248,20 @@ def downscaled_of(image: Picture, limits: DecodeLimits, downscaler: Downscaler) 
 
 
 def pixels_of(image: Picture, limits: DecodeLimits = LIMITS) -> Image:
-    """RGB [H, W, 3], upright; GwmError if a file cannot be read, and TypeError for what is no image."""
+    """Returns an image's upright RGB pixels [H, W, 3].
+
+    Raises GwmError if a file cannot be read, and TypeError for a value that is not an image.
+    """
     return _opened(image, limits)[1]
 
 
 def _opened(
     image: object, limits: DecodeLimits, downscaler: Downscaler | None = None
 ) -> tuple[Original, Image, Downscaled]:
-    """As `open_single`, of any `Picture`. Nothing of the result shares memory with it."""
+    """Decodes any `Picture`, and returns it as stored, as displayed, and downscaled for inference.
+
+    The results share no memory with the input.
+    """
     match image:
         case str() | os.PathLike():
             return _decoded(open_single, os.fspath(image), limits, downscaler)
@@ -278,7 +290,7 @@ def _opened(
 
 
 def _checked(given: npt.NDArray[Any] | torch.Tensor) -> npt.NDArray[Any]:
-    """A copy with three or four channels."""
+    """Returns a copy of an array or tensor as an array [H, W, 3 or 4]. Raises TypeError for a wrong shape or dtype."""
     pixels = (
         given.detach().cpu().movedim(0, -1).numpy()
         if isinstance(given, torch.Tensor)

@@ -9,7 +9,10 @@ from gwm.common.errors import GwmError
 
 
 def listen(app: web.Application, host: str, port: int, sentence: str) -> None:
-    """Says the sentence once the server answers, and goes on until it is stopped."""
+    """Runs a web server until it is stopped, and prints `sentence` once it is listening.
+
+    Raises GwmError if it cannot listen on the port.
+    """
     try:
         web.run_app(app, host=host, port=port, print=lambda _: inform(f"gwm: {sentence}"), access_log=None)
     except OSError as error:

@@ -1,7 +1,7 @@
-"""gwm serve: a model behind HTTP, and a page on which photographs are dropped.
+"""Runs `gwm serve`: an HTTP server for a model, with a web page onto which users can drop photographs.
 
 POST /mask, /cutout or /object takes an image, as the body or as a form's file, and answers with a PNG, a PNG with a
-transparent background, or JSON. What cannot be answered gets a status and an error message.
+transparent background, or JSON. A request that fails gets an error status and a message.
 """
 
 import asyncio
@@ -31,14 +31,17 @@ from gwm_model.errors import first_line
 
 PAGE = Path(__file__).with_name("serve.html")
 KEYS = {field.name for config in (ServeConfig, SegmentConfig, ExportConfig) for field in fields(config)}
-"""A field of a form with such a name is refused, as it would change nothing. Others, as of buttons, are ignored."""
+"""The names of gwm's options. A form field with such a name is refused, because it would have no effect.
+
+Other fields, such as those of buttons, are ignored.
+"""
 MOST_PARTS, REASON_SHOWN = 16, 100
 AT_ONCE = 2
-"""Images that are worked on at a time: while one passes the network, another is decoded or encoded."""
+"""The number of images processed at once: while one passes through the network, another is decoded or encoded."""
 
 
 def serve(config: ServeConfig) -> None:
-    """Answers until it is stopped; GwmError where it cannot listen on its port."""
+    """Serves a model over HTTP until the process is stopped. Raises GwmError if it cannot listen on its port."""
     options = {name: value for name, value in asdict(config).items() if name in OPTIONS}
     app = make_app(load(config.model, config.device, **options), config)
     model, address = config.model or "the built-in model", f"http://{config.host}:{config.port}"
@@ -47,7 +50,7 @@ def serve(config: ServeConfig) -> None:
 
 
 def make_app(find: Finder, config: ServeConfig) -> web.Application:
-    """The server of a model."""
+    """Returns the web application that serves a model's upload page and its routes."""
     # aiohttp would log each malformed header of a form, as its sender wrote it.
     warnings.filterwarnings("ignore", category=RuntimeWarning, module="aiohttp.multipart")
     app = web.Application(client_max_size=config.max_bytes)
@@ -88,7 +91,7 @@ class _Service:
 
 
 async def _upload(request: web.Request, max_bytes: int) -> bytes:
-    """The image: the body, or the one part of a form. GwmError says what is wrong with the request."""
+    """Returns the uploaded image: the request's body, or the file in its form. Raises GwmError for a bad request."""
     _refuse_options([*request.query])
     try:
         if not request.content_type.startswith("multipart/"):
@@ -151,7 +154,10 @@ def _cutout(found: Found) -> web.Response:
 
 
 def _object(found: Found) -> web.Response:
-    """As in the shards, with the box around the mask (left, top, width and height) and the separate objects."""
+    """Returns a JSON response with the columns of a mask shard, the mask's `box`, and the separate `objects`.
+
+    The box is left, top, width and height.
+    """
     columns = mask_columns(found)
     described = columns | {
         "box": [*cv2.boundingRect(found.mask.astype(np.uint8))],

@@ -1,6 +1,6 @@
-"""A trained segmenter as MLflow loads and serves it: encoded images in, masks out, equal to those of `gwm segment`.
+"""Serves a trained segmenter as an MLflow model, which takes encoded images and returns the masks of `gwm segment`.
 
-This is the model's loader module: MLflow imports it from the copy of the two packages that lies in the model, and calls
+This is the model's loader module: MLflow imports it from the copy of gwm's two packages inside the model, and calls
 `_load_pyfunc`. It needs neither MLflow nor Ray, and nothing of a model is unpickled.
 """
 
@@ -51,9 +51,9 @@ class ServedModel:
         self._model = model
 
     def predict(self, table: Mapping[str, Any], params: Mapping[str, Any] | None = None) -> list[Answer]:
-        """One answer for each encoded image of the column `image`, in their order (see `answer`).
+        """Segments each encoded image in the column `image`, and returns the results in order (see `answer`).
 
-        GwmError: `min_confidence` in `params` is out of range, or the network's output is not finite.
+        Raises GwmError if `min_confidence` in `params` is out of range, or if the network's output is not finite.
         """
         finder = self._finder_for(params or {})
         images = _images_in(table[IMAGE])
@@ -102,7 +102,10 @@ def _file_bytes(value: str | bytes | bytearray | memoryview) -> bytes:
 
 
 def answer(mask: MaskRow, folder: str = "") -> Answer:
-    """A row as JSON, with its mask as a PNG in base64; or all none but `error`, from which `folder` is left out."""
+    """Returns a mask row as a dict for JSON, with the mask also as a PNG in base64.
+
+    For a failed row, every value but `error` is None. `folder` is removed from the paths in the error message.
+    """
     has_mask = mask.mask_rle is not None
     return {
         "height_px": mask.height_px,
@@ -123,6 +126,6 @@ def _png(mask: MaskRow) -> str:
 
 
 def _load_pyfunc(data_path: str, model_config: Mapping[str, Scalar] | None = None) -> ServedModel:
-    """The model whose files are in `data_path`; MLflow gives the values that were logged, or given at its start."""
+    """Loads the model in `data_path` for MLflow. `model_config` holds the options logged or given at load time."""
     values = served_values() | dict(model_config or {})
     return ServedModel(single_image_config(values | {"model": data_path}))

@@ -1,4 +1,4 @@
-"""What `gwm.load`, `gwm serve` and the MLflow model share: their options, and an image's columns and objects."""
+"""Builds the config and the per-image results that `gwm.load`, `gwm serve` and the MLflow model share."""
 
 from collections.abc import Iterator, Mapping
 from itertools import islice
@@ -19,9 +19,9 @@ if TYPE_CHECKING:
     from gwm_model.inference.predictor import Predictor
 
 AT_ONCE = 8
-"""Images that are read ahead, or a batch if that is larger."""
+"""The number of images that are read ahead, unless the batch size is larger."""
 Opened = tuple[Downscaled, Size] | str
-"""A downscaled image with its original size, or the reason why there is none."""
+"""A downscaled image with its original size, or the error message if the image could not be read."""
 
 
 def single_image_config(options: Mapping[str, Any]) -> SegmentConfig:
@@ -42,7 +42,7 @@ def check_min_confidence(config: SegmentConfig, model: Model) -> None:
 
 
 def columns_of(finder: "Predictor", images: Iterator[Opened], *, objects: bool) -> Iterator[dict[str, Any]]:
-    """Yields each image's values in the columns of a mask shard. Only a few images are opened at a time."""
+    """Segments images, and yields each one's values for the columns of a mask shard. It opens only a few at a time."""
     while some := [*islice(images, max(AT_ONCE, finder.batch_size))]:
         readable = [each for each in some if not isinstance(each, str)]
         predictions = finder.segment([each[0] for each in readable], [each[1] for each in readable])

@@ -1,4 +1,4 @@
-"""Scores the objects of a model with classes: each class by itself, their mean as COCO has it, and their confusion."""
+"""Scores a model with classes: each class separately, their mean as in COCO, and the confusion matrix."""
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
@@ -29,13 +29,13 @@ class PairedClasses:
     """The classes of a model and those of the ground truth, paired by their names."""
 
     spellings: Mapping[str, str] = field(default_factory=dict)
-    """For each of the model's classes that is scored, its name in the ground truth, or else its own."""
+    """The ground truth's spelling of each scored class of the model, or the model's own if the truth lacks it."""
     only_in_model: Sequence[str] = ()
     only_in_truth: Sequence[str] = ()
 
     @staticmethod
     def of(classes: Sequence[Category], truth: ObjectTruth, chosen: Sequence[str]) -> "PairedClasses":
-        """Pairs a model's classes with the true ones. If `classes=` has `chosen` some, the others are not scored."""
+        """Pairs a model's classes with the true ones. If `classes=` has `chosen` some, only those are scored."""
         if not classes:
             return PairedClasses()
         used = {found.category for image in truth.images for found in (*image.objects, *image.others)}
@@ -65,7 +65,7 @@ class PairedClasses:
 
     @property
     def warning(self) -> str:
-        """Names the classes that only one side has; empty if there are none."""
+        """A warning about the classes that only the model or only the ground truth has; empty if there are none."""
         sentences = []
         if self.only_in_truth:
             sentences.append(f"Only the ground truth has {_listed(self.only_in_truth)}.")
@@ -80,12 +80,12 @@ class PairedClasses:
         return " ".join(sentences)
 
     def applied_to(self, image: ComparedImage) -> ComparedImage:
-        """Returns an image with its found objects of the scored classes, which are spelled as the true ones."""
+        """Returns an image with only the found objects of the scored classes, spelled as in the ground truth."""
         scored = (found for found in image.found if found["class"] in self.spellings)
         return replace(image, found=[found | {"class": self.spellings[found["class"]]} for found in scored])
 
     def summary(self, scores: ObjectScores) -> dict[str, Any]:
-        """Returns the keys that the summary has for every model with classes."""
+        """Returns the summary's entries about classes, or an empty dict if the model has no classes."""
         if not self.model_has_classes:
             return {}
         return {
@@ -96,7 +96,10 @@ class PairedClasses:
 
 
 def class_scores(images: Sequence[ComparedImage], names: Sequence[str], *, with_masks: bool) -> ObjectScores:
-    """Scores each class by itself. The APs are means over the classes with true objects; the others have None."""
+    """Scores each class separately, and averages the APs over the classes with true objects.
+
+    The other classes have None as their APs and their recall.
+    """
     parts = defaultdict[str, list[ComparedImage]](list)
     class_counts = {name: np.zeros(len(COUNTS), int) for name in names}
     image_counts = np.zeros((len(images), len(COUNTS)), int)
@@ -127,7 +130,7 @@ def class_scores(images: Sequence[ComparedImage], names: Sequence[str], *, with_
 
 
 def confusion(images: Sequence[ComparedImage]) -> Counter[tuple[str | None, str | None]]:
-    """Counts objects by their true and their found class; None stands for a false and for a missed object.
+    """Returns the confusion matrix as counts by (true class, found class), with None for a false or missed object.
 
     Objects are matched within their classes first, so that the counts agree with those of `class_scores`.
     """
@@ -149,7 +152,10 @@ def confusion(images: Sequence[ComparedImage]) -> Counter[tuple[str | None, str 
 
 
 def _by_class(image: ComparedImage) -> dict[str, ComparedImage]:
-    """Divides an image's objects by class. As in pycocotools, a crowd region holds only for its own class."""
+    """Splits an image's objects by class. As in pycocotools, a crowd region applies only to its own class.
+
+    The exception is a crowd region with the class IGNORE_LABEL, which applies to all classes.
+    """
     names = {found["class"] for found in (*image.true, *image.found) if not found.get("iscrowd")}
     return {
         name: replace(
@@ -166,7 +172,7 @@ def _ignores_all_classes(true: Annotation) -> bool:
 
 
 def _counted_matches(image: ComparedImage) -> dict[int, int | None]:
-    """Returns the `matched_indices` of the found objects that have the default confidence."""
+    """Returns the index of the matching true object, or None, for each found object that counts for F1."""
     matches = matched_indices(image)
     return {index: match for index, match in matches.items() if image.counts(image.found[index]["score"])}
 

@@ -1,4 +1,4 @@
-"""gwm evaluate against true boxes or instances: the job, its summary and its report."""
+"""Runs `gwm evaluate` against true boxes or instances, and writes its scores, summary and report."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -42,7 +42,7 @@ HARMLESS_CONFIDENCE = 0.05
 
 
 def evaluate_objects(config: EvaluateConfig, truth: ObjectTruth) -> dict[str, Any]:
-    """Writes scores.parquet with a row for each image, and the report; returns the summary."""
+    """Scores objects against true ones, writes scores.parquet (a row per image) and the report; returns the summary."""
     if config.protocol in ("paper", "oracle") or config.flow:
         option = "flow=" if config.flow else f"protocol={config.protocol}"
         raise GwmError(f"{option} is for true masks, and {config.data} has separate objects: leave it out.")
@@ -93,7 +93,7 @@ def evaluate_objects(config: EvaluateConfig, truth: ObjectTruth) -> dict[str, An
         if config.report.num_samples:
             _write_report(job, compared, rows, summary, classes.names, running.executor)
         else:
-            ownership.delete_file(job.output.url, NAME)  # of earlier scores
+            ownership.delete_file(job.output.url, NAME)  # an earlier evaluation's report
     return summary
 
 
@@ -105,7 +105,10 @@ def _classes_of_model(job: Job[EvaluateConfig], predictions: Predictions | None)
 
 
 def _paired(truth: ObjectTruth, predictions: Predictions) -> tuple[ObjectTruth, Paired]:
-    """Finds each image's mask. Labels that bring no image get the still image that their mask was made of."""
+    """Pairs each labelled image with its mask, and returns the updated ground truth and the pairs.
+
+    Labels that come without an image file get the still image that their mask was made from.
+    """
     paired = predictions.find_images([(each.path, each.url) for each in truth.images], truth.root)
     images = [
         each if each.url or not place.source or frame is not None else each._replace(url=source.url)
@@ -126,7 +129,10 @@ def _planned(truth: ObjectTruth, places: Sequence[Place]) -> list[ImagesToCompar
 
 
 def _about_confidences(config: EvaluateConfig, compared: Sequence[ComparedImage]) -> tuple[float | None, str]:
-    """The summary's `f1_confidence`, which is None without confidences, and its `warning` if AP is too low."""
+    """Returns the confidence threshold of F1, and a warning if the way the masks were written lowers their AP.
+
+    The threshold is None if the objects have no confidences. The warning is empty if there is no reason for one.
+    """
     record = (
         None if config.masks is None or config.masks.lower().endswith(".zip") else read_record(config.masks)
     )

@@ -39,14 +39,14 @@ class ComparedImage(ImageComparison):
 
     url: str
     has_confidences: bool
-    """If not, the objects are the mask's components, each with the mask's quality as its score."""
+    """Whether the objects have confidences. If not, they are the mask's components, with its quality as their score."""
 
     def counts(self, score: float) -> bool:
-        """Whether a found object with this score counts for F1, as `gwm segment` writes it by default."""
+        """Returns whether an object with this score counts for F1: it does if `gwm segment` writes it by default."""
         return not self.has_confidences or score >= MIN_CONFIDENCE
 
     def sample(self, name: str, f1: float, legend: Mapping[str, Colour] | None = None) -> Sample:
-        """The image as a report's sample, with the objects that count for F1, in the colours of any `legend`."""
+        """Returns the image as a report sample with the objects that count for F1, coloured by `legend` if given."""
         counted = [found for found in self.found if self.counts(found["score"])]
         shown = [
             ObjectRecord(
@@ -75,10 +75,13 @@ def _colours(annotations: Sequence[Annotation], legend: Mapping[str, Colour]) ->
 
 @dataclass(frozen=True, slots=True)
 class ObjectScores:
-    """The scores of some images, from 0 to 1."""
+    """The object scores of a set of images, from 0 to 1: overall, by image and by class."""
 
     means: dict[str, float]
-    """`ap`, `ap50`, `f1`, `precision`, `recall` and `count_error`; `mask_ap` and `mask_ap50` if the truth has masks."""
+    """The overall `ap`, `ap50`, `f1`, `precision`, `recall` and `count_error`.
+
+    If the ground truth has masks, there are also `mask_ap` and `mask_ap50`.
+    """
     images: list[dict[str, Any]]
     """For each image, `true_objects`, `found_objects`, `matched_objects` and `f1`."""
     classes: dict[str, dict[str, Any]]
@@ -86,7 +89,10 @@ class ObjectScores:
 
 
 def compare(truth: ImageObjects, row: MaskRow, limits: DecodeLimits, *, with_masks: bool) -> ComparedImage:
-    """Puts a row's objects, or else its mask's components, beside the true ones. GwmError if they do not fit."""
+    """Returns an image's true and found objects as COCO annotations. Raises GwmError if the two do not fit together.
+
+    The found objects are those of `row`, or its mask's connected components if it has no separate objects.
+    """
     size = row.size_px
     with as_gwm_error((UnitError, ValueError, UnidentifiedImageError), f"{truth.path} cannot be scored"):
         true, found = sandboxed(limits, _annotations, truth, row, size, with_masks)
@@ -116,7 +122,7 @@ def _annotations(
 
 
 def object_scores(images: Sequence[ComparedImage], *, with_masks: bool) -> ObjectScores:
-    """Scores all images together. Objects that are found in a crowd count neither as right nor as wrong."""
+    """Scores the objects of all images, ignoring classes. Objects found in a crowd are neither right nor wrong."""
     rows = []
     true_by_class = Counter[str]()
     matched_by_class = Counter[str]()
@@ -137,7 +143,7 @@ def object_scores(images: Sequence[ComparedImage], *, with_masks: bool) -> Objec
 
 
 def precision_scores(images: Sequence[ImageComparison], *, with_masks: bool) -> dict[str, float]:
-    """Returns the `ap` and `ap50` of boxes, and `with_masks` also `mask_ap` and `mask_ap50`."""
+    """Returns the `ap` and `ap50` of boxes, and also `mask_ap` and `mask_ap50` if `with_masks` is set."""
     box_aps = average_precisions(images)
     scores = {"ap": float(box_aps.mean()), "ap50": float(box_aps[0])}
     if with_masks:
@@ -147,7 +153,7 @@ def precision_scores(images: Sequence[ImageComparison], *, with_masks: bool) -> 
 
 
 def means_of(counts: Sequence[Sequence[int]], precisions: dict[str, float]) -> dict[str, float]:
-    """Returns `ObjectScores.means`, given the COUNTS of each image and the `precision_scores`."""
+    """Returns the overall scores (`ObjectScores.means`) from each image's COUNTS and the average precisions."""
     true_counts, found_counts, matched_counts = zip(*counts, strict=True)
     num_true = sum(true_counts)
     num_found = sum(found_counts)
@@ -164,7 +170,7 @@ def means_of(counts: Sequence[Sequence[int]], precisions: dict[str, float]) -> d
 
 
 def image_scores(counts: Sequence[int]) -> dict[str, Any]:
-    """Returns an image's COUNTS by their names, and its `f1`."""
+    """Returns an image's numbers of true, found and matched objects by name, and its `f1`."""
     return {**dict(zip(COUNTS, counts, strict=True)), "f1": _f1(*counts)}
 
 

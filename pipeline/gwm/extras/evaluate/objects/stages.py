@@ -1,4 +1,4 @@
-"""The stages that put the objects of given masks, or those of a model, beside the true ones."""
+"""The stages that collect each image's true objects and found objects, from existing masks or from a model."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -22,35 +22,35 @@ if TYPE_CHECKING:  # it imports torch
     from gwm_model.inference.predictor import Predictor
 
 AT_ONCE = 8
-"""Images whose masks are in memory together, or a batch if that is larger."""
+"""The number of images whose masks are in memory at once, unless the batch size is larger."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ImagesToCompare:
-    """Consecutive images of the ground truth."""
+    """A unit of scoring work: consecutive images of the ground truth, with their true objects."""
 
     first: int
-    """The position of the first one among all."""
+    """The position of the unit's first image among all images of the ground truth."""
     images: Sequence[ImageObjects]
     with_masks: bool
     """Whether the true masks are needed too."""
     masks: Sequence[Place] = ()
-    """Where the masks to score lie; none where a model makes them."""
+    """The locations of the masks to score. It is empty if a model predicts them."""
 
 
 class CompareObjects(Stage[ImagesToCompare, tuple[int, list[ComparedImage]]]):
-    """The stage of `gwm evaluate` for true objects."""
+    """The base class of the stages of `gwm evaluate` that collect each image's true and found objects."""
 
     def __init__(self, job: Job[EvaluateConfig]) -> None:
         self._config, self._model = job.config, job.model
 
     @classmethod
     def name(cls) -> str:
-        """It has the placement of the stage that scores masks."""
+        """Returns the name of the stage that scores masks, so that this stage has the same placement."""
         return ScoreSequence.name()
 
     def work(self, unit: ImagesToCompare) -> Iterator[tuple[int, list[ComparedImage]]]:
-        """Yields the position of the first image, and the true and the found objects of each."""
+        """Yields the position of the unit's first image, and the true and the found objects of each image."""
         pairs = zip(unit.images, self._rows(unit), strict=True)
         compared = [compare(*pair, self._config.decode, with_masks=unit.with_masks) for pair in pairs]
         yield unit.first, compared
@@ -60,7 +60,7 @@ class CompareObjects(Stage[ImagesToCompare, tuple[int, list[ComparedImage]]]):
 
 
 class CompareGivenObjects(CompareObjects):
-    """Reads the objects from mask shards, or masks from PNGs."""
+    """The stage that reads the objects to score from mask shards, or the masks from PNGs."""
 
     def __init__(self, job: Job[EvaluateConfig], predictions: Predictions) -> None:
         super().__init__(job)
@@ -79,7 +79,7 @@ class CompareGivenObjects(CompareObjects):
 
 
 class CompareModelObjects(CompareObjects):
-    """Finds the objects with a model, at any confidence."""
+    """The stage that finds the objects to score with a model, at any confidence."""
 
     has_network = True
 
@@ -98,7 +98,10 @@ class CompareModelObjects(CompareObjects):
 
 
 def segmented(finder: "Predictor", urls: Sequence[str], limits: DecodeLimits) -> Iterator[MaskRow]:
-    """Yields the row that `gwm segment write_objects=true` writes for each image. UnitError if one cannot be read."""
+    """Segments images, and yields for each the row that `gwm segment write_objects=true` would write.
+
+    Raises UnitError if an image cannot be read.
+    """
     size = max(AT_ONCE, finder.batch_size)
     for some in (tuple(urls[first : first + size]) for first in range(0, len(urls), size)):
         loaded = load_stills(FrameList(kind="files", urls=some), limits, finder.downscaler)

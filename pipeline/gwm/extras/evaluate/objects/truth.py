@@ -19,7 +19,7 @@ from gwm.labels.truth.pairing import find_image_files
 def find_object_truth(dataset: str, data: str, classes: Sequence[str] = ()) -> ObjectTruth | None:
     """Reads the boxes or instances at `data`; None if it has another kind of ground truth, or none.
 
-    GwmError: a file cannot be read, a class is unknown, or there is no object to find.
+    Raises GwmError if a file cannot be read, a class is unknown, or the ground truth has no objects.
     """
     truth = None
     if dataset in FORMATS or (dataset == AUTO and not _has_true_masks(data)):
@@ -36,14 +36,20 @@ def find_object_truth(dataset: str, data: str, classes: Sequence[str] = ()) -> O
 
 
 def _has_true_masks(data: str) -> bool:
-    """Whether `data` is in a layout of masks. Pascal VOC's folders and an output of `gwm segment` only look so."""
+    """Returns whether `data` holds true masks in a known layout.
+
+    Pascal VOC's folders and an output of `gwm segment` can have the same folder names, but do not count.
+    """
     layouts = fitting_layouts(data) if storage.is_folder(data) else []
     folders = (storage.join(data, LAYOUTS[name].annotations) for name in layouts)
     return any(not kind_of(folder) and images_among(storage.list_files(folder)) for folder in folders)
 
 
 def with_images(truth: ObjectTruth, config: EvaluateConfig) -> ObjectTruth:
-    """Gives each image its file, from `images=` or else from near the labels. GwmError names one that is missing."""
+    """Returns the ground truth with each image's file, which is found in `images=` or else near the labels.
+
+    Raises GwmError if an image is missing.
+    """
     folder = storage.absolute(config.images or config.data)
     folder = folder if config.images or storage.is_folder(folder) else storage.follow(folder, "..")
     urls = [each.url for each in truth.images]
