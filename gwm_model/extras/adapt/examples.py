@@ -1,15 +1,15 @@
-"""Learning from a few example masks: a linear probe, of which leave-one-out decides the size and the postprocessing.
+"""Fits a linear probe to a few example masks, and chooses its input size and postprocessing by leave-one-out.
 
 1. Unlabelled images give the principal components of the features. The probe is regularised least along those that
    vary most, and along the probe that was learned without labels.
-2. It is fitted by cross entropy and Dice, once for each example that is left out. Least squares loses small objects.
-3. A probe of few examples is too timid on other images. So if every example shows an object, an image's highest logit
-   may be raised to a fixed value.
-4. If the objects are small, larger inputs are tried as long as they gain.
-5. The model changes only if the left-out examples show a clear gain. One example cannot show any.
+2. The probe is fitted with cross entropy and Dice loss, once for each held-out fold. Least squares loses small objects.
+3. A probe that is fitted to few examples is underconfident on other images. So if every example shows an object, an
+   image's logits may be shifted up until the highest reaches a fixed value.
+4. If the objects are small, larger inputs are tried as long as they improve J, the intersection over union.
+5. The model changes only if the held-out examples show a clear gain. A single example cannot show any.
 
 Self-training on the unlabelled images gains about two points of J with five examples and none with fifteen, in three
-times the time. Centring each image's features, and whitening, both lose.
+times the time. Centring each image's features, and whitening, both lower J.
 """
 
 import copy
@@ -38,19 +38,26 @@ from gwm_model.networks.segmenter import Segmenter, general_segmenter
 from gwm_model.postprocessing.components import iou
 
 MORE_BLOCKS = (2, 5, 9)
-"""Of DINOv2, beside those of the model: shallow blocks know colours and textures. They cost no time."""
+"""The DINOv2 blocks that the probe reads in addition to the model's own.
+
+Shallow blocks encode colours and textures, and reading them costs no time.
+"""
 COMPONENTS, DECAY, PRIOR_SCALE = 768, 0.3, 3.0
 MOST_FOLDS, ITERATIONS = 16, 50
 SCALES = (1.0, 1.5, 2.0)
 SMALL_OBJECT = 0.04
-"""Larger inputs are tried where the median example's object covers less than this fraction."""
+"""Larger inputs are tried if the median example's object covers less than this fraction of its image."""
 MOST_PATCHES = 120_000
-"""Of all examples at a larger input."""
+"""A larger input is tried only if all examples together have at most this many patches at that size."""
 PEAKS = (None, 2.0, 4.0)
 WORTH_A_SCALE, WORTH_A_STEP = 0.02, 0.005
-"""The gain in J for which the input grows, and for which a step of postprocessing is switched off."""
+"""The gains in J that justify a larger input, and switching off a postprocessing step."""
 CLEAR_GAIN, LEAST_SPREAD = 0.05, 0.1
-"""Above this gain, less its standard error, the probe replaces the model; below it, the two are averaged."""
+"""The gain in J that the new probe needs to replace the model, and the lowest standard deviation assumed for gains.
+
+A gain counts after its standard error is subtracted. With a smaller gain, the new probe may still be averaged with the
+model's own.
+"""
 SCORED_SIDE_PX = 480
 
 Mask = Bool[np.ndarray, "H W"]
@@ -65,17 +72,17 @@ class Example(NamedTuple):
 
 @dataclass(slots=True)
 class _Prepared:
-    """An example without its bars, and what takes long to compute of it."""
+    """An example with its letterbox bars cropped, the starting model's J on it, and its cached features."""
 
     image: Image
     mask: Mask
     j_before: float
     maps: dict[float, Float[Tensor, "h w D"]] = field(default_factory=dict)
-    """By input scale: the components, and last the logit of the probe without labels."""
+    """The features by input scale: the principal components, then the starting probe's logit up to an offset."""
 
 
 class _Trial(NamedTuple):
-    """A probe, and how it does on the examples that were left out."""
+    """A candidate probe, with its logits and its mean J on the held-out examples."""
 
     scale: float
     weights: Float[Tensor, " D"]
@@ -86,7 +93,10 @@ class _Trial(NamedTuple):
 
 
 def typical_images(features: Sequence[Float[Tensor, "C _ _"]], count: int) -> list[int]:
-    """Images to label, by greedy k-medoids: each next one stands for the most that no earlier one stands for."""
+    """Returns the indices of the `count` images that are best to label, chosen by greedy k-medoids.
+
+    Each next image best represents those that the earlier ones do not represent.
+    """
     means = torch.stack([maps.float().mean((1, 2)) for maps in features])
     means = F.normalize(means - means.mean(0), dim=1)
     distances, nearest, chosen = 1 - means @ means.T, torch.full((len(means),), 2.0), list[int]()
@@ -99,12 +109,16 @@ def typical_images(features: Sequence[Float[Tensor, "C _ _"]], count: int) -> li
 
 
 class ExampleLearner:
-    """Fits a segmenter to examples, as often as these change: the features of their images are kept."""
+    """Fits a segmenter to example masks, and caches their images' features so that it can refit when they change."""
 
     def __init__(
         self, start: Segmenter, unlabelled: Sequence[Image], precision: InferencePrecision = "auto"
     ) -> None:
-        """`start` has seen no labels. If it is a U-Net, DINOv2 is needed: ValueError if that cannot be had."""
+        """Computes the principal components of the features of the unlabelled images.
+
+        `start` must not have been fitted to labels. If it is a U-Net, DINOv2 gives the features, and ValueError is
+        raised if DINOv2 cannot be loaded.
+        """
         self._before = ObjectFinder(segmenter=start, precision=precision)
         self._device = self._before.device
         self._linear, self._prior = _as_linear(
@@ -129,7 +143,7 @@ class ExampleLearner:
             return joined(self._linear.features(pixels / 255))[0].permute(1, 2, 0).float().cpu()
 
     def prepare(self, examples: Sequence[Example]) -> list[_Prepared]:
-        """Computes what `learn` needs of examples that it does not know yet."""
+        """Returns the examples with the features and scores that `learn` needs, and computes those not yet cached."""
         scales, keys = self._scales(examples), [digest_of(each.image) for each in examples]
 
         def prepared(number: int) -> _Prepared:
@@ -161,7 +175,10 @@ class ExampleLearner:
         return [1.0, *(scale for scale in SCALES[1:] if are_small and num_patches * scale**2 <= MOST_PATCHES)]
 
     def learn(self, examples: Sequence[Example]) -> Segmenter:
-        """A new segmenter, with its `supervision`."""
+        """Returns a new segmenter that is fitted to the examples, with its scores in `supervision`.
+
+        If the held-out examples show no gain, it is a copy of the starting model.
+        """
         prepared = self.prepare(examples)
         before = [each.j_before for each in prepared]
         for trial, least_gain in self._trials(prepared) if len(prepared) > 1 else ():
@@ -172,7 +189,11 @@ class ExampleLearner:
         return _with_record(copy.deepcopy(self._before.segmenter), before, None, ())
 
     def _trials(self, examples: Sequence[_Prepared]) -> list[tuple[_Trial, float]]:
-        """The probe at its best scale, and its mean with the one without labels; each with the gain that it needs."""
+        """Returns the candidate probes, the best first, each with the gain in J that it needs to be accepted.
+
+        One is the fitted probe at its best input scale. If the starting model has a probe, the other is the mean of
+        that probe and the one fitted at the usual scale.
+        """
         peaks = PEAKS if all(each.mask.any() for each in examples) else PEAKS[:1]
         offset, trials = float(self._prior[-1] + self._mean @ self._prior[:-1]), list[_Trial]()
         for scale in examples[0].maps:
@@ -211,7 +232,7 @@ class ExampleLearner:
 
 
 def _as_linear(start: Segmenter) -> tuple[Segmenter, Float[Tensor, " D"]]:
-    """A segmenter for a probe on the same backbone, and the weights and bias of `start`'s own probe, or zeros."""
+    """Returns a linear segmenter on `start`'s backbone, and the weights and bias of `start`'s own probe, or zeros."""
     backbone = copy.deepcopy(cast("Backbone", start.backbone))
     own = sorted(backbone.config.blocks)
     places = [*range(len(backbone.channels))]
@@ -241,9 +262,10 @@ def _as_linear(start: Segmenter) -> tuple[Segmenter, Float[Tensor, " D"]]:
 def _fit(
     maps: Sequence[Float[Tensor, "_ _ D"]], masks: Sequence[Mask]
 ) -> tuple[Float[Tensor, " D"], Float[Tensor, ""], list[Float[Tensor, "_ _"]]]:
-    """Weights and bias of the probe of all examples, and each example's logits by a probe that has not seen it.
+    """Fits a probe to all examples, and returns its weights, its bias and each example's held-out logits.
 
-    All probes are fitted at once, as the columns of one matrix; the last one leaves out nothing.
+    An example's logits come from a probe that was fitted without it. All probes are fitted at once, as the columns of
+    one matrix; the last one holds out nothing.
     """
     sizes, num_folds = [each.shape[0] * each.shape[1] for each in maps], min(len(maps), MOST_FOLDS)
     patches = torch.cat([each.flatten(0, 1) for each in maps])
@@ -290,7 +312,7 @@ def _minimise(loss: Callable[[], Tensor], parameters: list[Tensor]) -> None:
 
 
 def _scored(trial: _Trial, examples: Sequence[_Prepared], peak: float | None = None) -> _Trial:
-    """Returns the trial with its logits raised to a peak, and with their J before any postprocessing."""
+    """Returns the trial with each image's logits raised to `peak`, if given, and their mean J without refinement."""
     logits = [each if peak is None else each + (peak - each.max()).clamp_min(0) for each in trial.logits]
     j = fmean(_score(*each, RefineConfig(method="none")) for each in zip(logits, examples, strict=True))
     return trial._replace(logits=logits, peak=peak, j=j)
@@ -301,9 +323,9 @@ def _score(logits: Float[Tensor, "h w"], example: _Prepared, refine: RefineConfi
 
 
 def _best_steps(trial: _Trial, examples: Sequence[_Prepared]) -> tuple[tuple[RefineStep, ...], list[float]]:
-    """The steps of postprocessing to switch off, and the examples' scores then.
+    """Returns the postprocessing steps that are best switched off, and each example's J without them.
 
-    Crop refinement is always off: the probe has seen no crops.
+    Crop refinement is always off, because the probe was not fitted to crops.
     """
 
     def scores(steps_off: Sequence[RefineStep]) -> list[float]:

@@ -1,25 +1,26 @@
-"""Learning from photographs: a linear probe on a frozen backbone's features, which finds the object in an image.
+"""Fits a linear probe that finds the object in a photograph, on a frozen backbone's features and without labels.
 
 Photographs do not move, but many of them together tell what an object is: its patches look like those of objects in
-other photographs. No label is used.
+other photographs.
 
 1. Each photograph gets a pseudo-label: the mask of a model that has learned from motion, or else the inner side of a
-   normalised cut of its patches (`initial_pseudo_labels`), by the feature map that serves these photographs
-   (`choose_map`). Where the general model sees another object than the cut, its mask is taken (`confirmed_by`).
-2. A linear probe is fitted to all pseudo-labels. Photographs for which it does not confirm the pseudo-label are left
-   out from here.
+   normalised cut of its patches (`initial_pseudo_labels`), on the feature map that suits these photographs best
+   (`choose_map`). If the general model finds a different object than the cut, its mask is used (`confirmed_by`).
+2. A linear probe is fitted to all pseudo-labels. A pseudo-label that it does not confirm is not trusted, and is left
+   out of the next step.
 3. The probe is fitted to the rest. Similar patches in other photographs also vote: a patch gets the fraction of them
    that belongs to objects (`votes_of_others`).
-4. The probe is fitted to the mean of both. It needs neither the pseudo-labels nor the other photographs any more.
-5. If its masks have a halo of background, it is fitted to what the colours leave of them (`without_halo`).
+4. The probe is fitted to the mean of its predictions and these votes. After that, it needs neither the pseudo-labels
+   nor the other photographs.
+5. If its masks have a halo of background, it is refitted to the masks after refinement by colour (`without_halo`).
 
-Every fit is drawn towards the general model, the more the fewer the photographs are.
+Every fit is regularised towards the general model, and more strongly with fewer photographs.
 
 All fits are least squares in closed form; logistic regression finds masks that are as good, in ten times the time.
 Choosing trustworthy pseudo-labels and comparing patches over a whole corpus follow FOUND (Simeoni et al., CVPR 2023)
 and RISE (ICCV 2025); the graph of patches is that of TokenCut (Wang et al., CVPR 2022).
 
-Photographs are seen in their own shapes. So their maps and masks come in lists, one for each, and not as one tensor.
+Photographs keep their aspect ratios, so their feature maps and masks are passed as lists and not as one tensor.
 """
 
 from collections.abc import Sequence
@@ -42,7 +43,7 @@ from gwm_model.networks.heads import LinearProbe
 from gwm_model.postprocessing.components import iou
 
 BORDER_COST = 3.0
-"""The cost that the whole border adds to the normalised cut of a pseudo-label."""
+"""The cost that is added to the normalised cut of a pseudo-label if it covers the whole image border."""
 AGREEMENT = 0.8
 """A pseudo-label is trusted if its intersection over union with the first probe's mask is at least this."""
 SAME_OBJECT = 0.5
@@ -50,21 +51,26 @@ SAME_OBJECT = 0.5
 AREAS = (0.03, 0.7)
 """A pseudo-label is trusted if it covers a fraction of the photograph between these two."""
 NEIGHBOURS = 128
-"""Number of patches in other photographs that vote on a patch; at most a quarter of all that are remembered."""
+"""The number of patches in other photographs that vote on a patch, limited to a quarter of their prototypes."""
 STEEPNESS = 6.0
-"""A probe is fitted to 0 and 1; this many times its distance from one half is the object's logit."""
+"""The factor that turns a least-squares output, fitted to 0 and 1, into a logit after one half is subtracted."""
 REGULARISATION = 1e-3
-"""Added to the features' covariance, as a fraction of their mean variance."""
+"""The ridge penalty that is added to the features' covariance, as a fraction of their mean variance."""
 PULL = 10.0
-"""The same, divided by the number of photographs, draws a probe to the one that it starts from.
+"""The penalty that pulls a probe towards its starting probe, in the unit of REGULARISATION.
 
-Without it, a probe of eight photographs loses 15 points of J on others. From 1 to 50 it matters little."""
+It is divided by the number of photographs. Without it, a probe that is fitted to eight photographs loses 15 points of J
+on others. Values from 1 to 50 give about the same result.
+"""
 MOST_COMPARED = 100
-"""Photographs that decide between feature maps."""
+"""The largest number of photographs on which feature maps are compared."""
 PICTURE_PATCH_PX = 6
-"""Side of a patch in the small pictures whose colours show a halo."""
+"""The side of a patch in the thumbnails whose colours are used to detect a halo."""
 HALO = 0.08
-"""Masks have a halo if colours take more than this fraction from most of them. With DINOv2 they take about 0.13."""
+"""Masks have a halo if refinement by colour removes more than this fraction from most of them.
+
+With DINOv2 it removes about 0.13.
+"""
 MOST_MASKS = 0.8
 """An earlier model has a halo if more than this fraction of its masks is wide.
 
@@ -77,11 +83,11 @@ Masks = Sequence[Bool[Tensor, "_ _"]]
 
 @torch.no_grad()
 def initial_pseudo_labels(features: Float[Tensor, "N C h w"]) -> Bool[Tensor, "N h w"]:
-    """Pseudo-labels for photographs of one shape: what is distinct, and looks least like the border.
+    """Returns pseudo-labels for photographs of one shape: the distinct region that looks least like the border.
 
-    Patches are sorted by how rarely a walk of two steps, to patches that look alike, ends on the border. Of the splits
-    along this order, the one is taken whose normalised cut and fraction of the border are lowest together. The lowest
-    cut alone runs between sky and ground wherever the object is small.
+    Patches are sorted by how rarely a random walk of two steps between similar patches ends on the border. Of the
+    splits along this order, the one with the lowest sum of its normalised cut and its weighted fraction of the border
+    is taken. The lowest cut alone runs between sky and ground wherever the object is small.
     """
     patches = unit_patches(features)
     affinity = affinity_of(patches, patches)
@@ -96,9 +102,9 @@ def initial_pseudo_labels(features: Float[Tensor, "N C h w"]) -> Bool[Tensor, "N
 def choose_map(maps: Sequence[Maps], pseudo_labels: Sequence[Masks]) -> tuple[Maps, Masks]:
     """Chooses the feature map by which photographs are compared, and the best set of pseudo-labels.
 
-    A network's last block often knows best what people look at, but in some networks it has lost what tells objects
-    from their surroundings. So the shallowest map, which is less specialised, judges the pseudo-labels that others
-    gave, and the best pseudo-labels then judge the maps.
+    A network's last block often encodes best what people look at, but in some networks it no longer separates objects
+    from their surroundings. So the sets of pseudo-labels are scored on the shallowest map, which is less specialised,
+    and the maps are then scored with the best set.
     """
     some = slice(None, None, -(-len(pseudo_labels[0]) // MOST_COMPARED))
     best = max(pseudo_labels, key=lambda masks: agreement(maps[0][some], masks[some]))
@@ -106,10 +112,10 @@ def choose_map(maps: Sequence[Maps], pseudo_labels: Sequence[Masks]) -> tuple[Ma
 
 
 def confirmed_by(general: LinearProbe, features: Maps, cuts: Masks) -> Masks:
-    """Each photograph's cut, or the general model's mask if that shows another object.
+    """Returns each photograph's normalised cut, or the general model's mask if that shows a different object.
 
-    The general model knows better what the object is. In a field that it has not seen, the cut knows better where that
-    object ends.
+    The general model is better at choosing the object. In a domain that it has not seen, the cut is better at finding
+    that object's outline.
     """
     masks = (logits > 0 for logits in object_logits(general, features))
     return [
@@ -122,13 +128,13 @@ def confirmed_by(general: LinearProbe, features: Maps, cuts: Masks) -> Masks:
 def learn_linear_probe(
     features: Maps, similarity_features: Maps, pseudo_labels: Masks, start: LinearProbe | None = None
 ) -> LinearProbe:
-    """Learns the probe from photographs.
+    """Fits a linear probe to the photographs' trusted pseudo-labels and to the votes of similar patches.
 
     Args:
-        features: all maps of a frozen backbone, joined (`heads.joined`).
-        similarity_features: the map by which patches are compared.
-        pseudo_labels: where each photograph's object may be.
-        start: the probe towards which every fit is drawn.
+        features: all feature maps of a frozen backbone, concatenated (`heads.joined`).
+        similarity_features: the feature map by which patches are compared.
+        pseudo_labels: a first guess of each photograph's object mask.
+        start: the probe towards which every fit is regularised.
     """
     first = [
         predicted > 0.5 for predicted in object_maps(fit_probe(features, pseudo_labels, start), features)
@@ -152,11 +158,11 @@ def learn_linear_probe(
 def without_halo(
     probe: LinearProbe, features: Maps, pictures: Sequence[Image], start: LinearProbe | None = None
 ) -> LinearProbe:
-    """The probe, fitted anew to its masks along the colours of the pictures, where these are clearly smaller.
+    """Refits a probe to its own masks after refinement by colour, if that makes them clearly smaller.
 
-    To the published DINOv2, a patch that an object only touches looks like the object, so that pseudo-labels are too
-    wide. Its features do tell how much of a patch is covered, once they are asked. A probe without a halo stays as it
-    is: it would only lose thin parts.
+    In the published DINOv2, a patch that an object only touches looks like the object, so pseudo-labels are too wide.
+    Its features do encode how much of a patch is covered, and a probe can be fitted to that. A probe without a halo is
+    returned unchanged, because it would only lose thin parts.
     """
 
     def covered(number: int) -> Float[Tensor, "_ _"]:
@@ -181,12 +187,12 @@ def mask_of_logits(
 
 
 def overlap(mask: Tensor, other: Tensor) -> float:
-    """Intersection over union; 0 where both masks are empty."""
+    """Returns the intersection over union of two masks, or 0 if both are empty."""
     return iou(mask, other, both_empty=0)
 
 
 def have_halo(masks: Masks, wide: Masks, narrow: Masks) -> bool:
-    """Whether most masks are more like those of a probe with its halo than like those without it."""
+    """Returns whether most masks are closer to the `wide` masks, which have a halo, than to the `narrow` ones."""
     nearer = (
         overlap(mask, one) > overlap(mask, other)
         for mask, one, other in zip(masks, wide, narrow, strict=True)
@@ -197,7 +203,7 @@ def have_halo(masks: Masks, wide: Masks, narrow: Masks) -> bool:
 def fit_probe(
     features: Maps, targets: Sequence[Shaped[Tensor, "_ _"]], start: LinearProbe | None = None
 ) -> LinearProbe:
-    """The probe whose output is nearest to the targets, 0 to 1, over all patches: least squares, drawn to `start`."""
+    """Fits a probe to patch targets from 0 to 1 by least squares, regularised towards `start` if that is given."""
     channels, device = len(features[0]), features[0].device
     moments = torch.zeros(channels + 2, channels + 2, dtype=torch.float64, device=device)
     for maps, wanted in zip(features, targets, strict=True):
@@ -214,21 +220,21 @@ def fit_probe(
 
 @torch.no_grad()
 def object_maps(probe: LinearProbe, features: Maps) -> list[Float[Tensor, "_ _"]]:
-    """The object's probability in every patch."""
+    """Returns each photograph's map of the object's probability in every patch."""
     return [logits.sigmoid() for logits in object_logits(probe, features)]
 
 
 @torch.no_grad()
 def object_logits(probe: LinearProbe, features: Maps) -> list[Float[Tensor, "_ _"]]:
-    """The object's logit in every patch, as `ObjectFinder.cached_logits` holds them."""
+    """Returns each photograph's map of the object's logit in every patch, as `ObjectFinder.cached_logits` holds it."""
     return [probe.linear(maps[None].float())[0, 0] for maps in features]
 
 
 def votes_of_others(features: Maps, objects: Masks, trusted: Sequence[int]) -> list[Float[Tensor, "_ _"]]:
-    """For every patch, the fraction of objects among the patches most like it in other photographs.
+    """Returns, for every patch, the fraction of object patches among the most similar ones in other photographs.
 
-    Four patches of each trusted photograph are remembered: the mean of the object, the mean of the background, and from
-    each of the two the patch that is least like the other.
+    Each trusted photograph gives four prototypes to compare with: the mean of the object, the mean of the background,
+    and from each of the two the patch that is least like the other's mean.
     """
     prototypes, sides, owners = [], [], []
     for number in trusted:
@@ -252,10 +258,11 @@ def votes_of_others(features: Maps, objects: Masks, trusted: Sequence[int]) -> l
 
 
 def agreement(features: Maps, masks: Masks) -> float:
-    """How well masks agree with each other, 0 to 1: a measure of their quality without labels.
+    """Returns how well the photographs' masks agree, from 0 to 1, which measures their quality without labels.
 
-    The mean overlap of each photograph's mask with what the masks of the others say of it (`votes_of_others`). Votes
-    have a halo where the features do, and then favour masks with one: compare two sets that both have it, or neither.
+    This is the mean intersection over union of each mask with the mask that the other photographs vote for
+    (`votes_of_others`). Votes have a halo if the features do, and then favour masks with one. So compare two sets of
+    masks only if both have a halo, or neither has.
     """
     if len(masks) < 2:
         return 0.0

@@ -1,1 +1,1 @@
-"""Learning a model from the user's own inputs: a list of steps, each from a model to a model (`steps.py`)."""
+"""Trains a model on the user's own inputs, in steps that each take a model and return one (`steps.py`)."""

@@ -1,8 +1,8 @@
-"""gwm adapt: photographs or videos -> a segmenter that has learned from them. `extras/adapt/steps.py` says how.
+"""Runs `gwm adapt`, which trains a segmenter on photographs or videos. `extras/adapt/steps.py` describes how.
 
 <output>/segmenter.json, segmenter.safetensors   the segmenter
 <output>/report.html                             some masks, before and after
-<output>/work                                    the videos' flow and training, while it learns
+<output>/work                                    the videos' flow and training state, until the run ends
 """
 
 from typing import Any
@@ -19,13 +19,13 @@ from gwm.tracking.mlflow_logger import store_again
 
 
 def adapt(config: AdaptConfig) -> dict[str, Any]:
-    """Learns a segmenter from `images`; returns the summary. A rerun leaves a model that is there as it is."""
+    """Trains a segmenter on `images` and returns the summary. A rerun leaves a finished model unchanged."""
     if config.classes and not config.examples:
         say("gwm: classes has no effect without examples=.")
     plan = plan_learning(config)
     job = plan.job
     if plan.is_finished:
-        # A run that was killed at its very end has left them.
+        # A run that was killed at its very end may have left temporary files.
         ownership.delete_temporary_files(job.output.url, ADAPTATION)
         units = {"done": 0, "skipped": 1, "quarantined": 0}
         summary = {"command": "adapt", "output": job.output.url, "units": units, "seconds": {"total": 0.0}}

@@ -1,4 +1,4 @@
-"""The labels of `examples=`: a folder of mask files, or what a labelling tool has saved or exported."""
+"""Reads the labels of `examples=`: a folder of mask files, or what a labelling tool has saved or exported."""
 
 import hashlib
 import posixpath
@@ -29,13 +29,13 @@ from gwm.labels.truth.pictures import bare_name
 from gwm.labels.truth.splits import TO_TRAIN
 
 MASK_MARK = re.compile(r"[_-]mask(?=\.\w+$)", re.IGNORECASE)
-"""`photo_mask.png` may be the mask of `photo.jpg`."""
+"""The ending that marks a mask's file name: `photo_mask.png` may be the mask of `photo.jpg`."""
 IMAGES_TRIED = 8
-"""Images of a folder that tell whether it has photographs."""
+"""The number of a folder's images that are read to tell whether it holds photographs."""
 NEAR_THE_END = 0.15
-"""Tones that lie within this share of all from the darkest or the brightest are background or object."""
+"""A tone counts as background or object if it is within this fraction of either end of its image's range."""
 OF_OBJECTS = "objects-"
-"""The start of the digest of examples that teach the instance head."""
+"""The prefix of the digest of examples that train the instance head."""
 TO_KEEP_EMPTY = (
     f" If they show only background, give gwm distill keep_empty=true, with at most {MOST_EXAMPLES} examples."
 )
@@ -49,7 +49,7 @@ class ExampleLabels(NamedTuple):
 
     @property
     def digest(self) -> str | None:
-        """Equal for the same labels of the same images, wherever they lie; None without any."""
+        """A hash of the labels and their images' names, wherever the files are stored; None if there are no labels."""
         if self.objects is None:
             return examples_digest(self.masks) if self.masks else None
         images = [image.as_spelled or image for image in self.objects.images]
@@ -61,8 +61,9 @@ class ExampleLabels(NamedTuple):
 
 
 def read_examples(config: AdaptConfig | SegmentConfig, *, keep_empty: bool | None = None) -> ExampleLabels:
-    """Reads a command's examples. Outlines are objects if it writes objects, unless its output took them as masks.
+    """Reads a command's examples, as foreground masks or as separate objects.
 
+    Outlines are read as objects if the command writes objects, unless its existing output took them as masks.
     `keep_empty` is the option of that name, or None if the command has none.
     """
     if (spec := config.examples) is None:
@@ -98,14 +99,17 @@ def read_examples(config: AdaptConfig | SegmentConfig, *, keep_empty: bool | Non
 
 
 def _has_only_rectangles(spec: str) -> bool:
-    with suppress(GwmError):  # it is raised again if the examples are no masks either
+    with suppress(GwmError):  # it is raised again later if the examples are not masks either
         if truth := read_object_truth(spec, formats=(VOC, LABELME), splits=TO_TRAIN):
             return not any(each.shape for image in truth.images for each in image.objects)
     return False
 
 
 def _labelled(truth: ObjectTruth, spec: str, *, keep_empty: bool | None) -> ObjectTruth:
-    """The images that somebody has labelled; GwmError if they are too many, or show no object."""
+    """Returns the ground truth without the images that count as unlabelled.
+
+    Raises GwmError if too many images are labelled, or if none shows an object.
+    """
     drawn = [each for each in truth.images if each.objects or each.others]
     if not truth.counts:
         raise GwmError(
@@ -126,7 +130,7 @@ def _labelled(truth: ObjectTruth, spec: str, *, keep_empty: bool | None) -> Obje
 
 
 def _as_mask(image: ImageObjects, name: str) -> ExampleMask:
-    """The union of an image's objects."""
+    """Returns the union of an image's objects as one example mask."""
     with errors_of(f"the file with the labels of {name}"):
         size, fit = YOLO_SIZE_PX if image.size_px == (1, 1) else image.size_px, image.fit
         if size is None:
@@ -140,7 +144,10 @@ def _as_mask(image: ImageObjects, name: str) -> ExampleMask:
 
 
 def read_example_masks(spec: str, limits: DecodeLimits) -> list[ExampleMask]:
-    """All masks, sorted by path; GwmError names what cannot be read."""
+    """Reads all example masks in a folder or an annotation file, and returns them sorted by path.
+
+    Raises GwmError if a file cannot be read, and names it, or if no mask shows an object.
+    """
     if not storage.exists(spec):
         raise GwmError(f"examples={spec}: there is no such folder or file.")
     url = storage.absolute(spec)
@@ -161,15 +168,15 @@ def read_example_masks(spec: str, limits: DecodeLimits) -> list[ExampleMask]:
 
 
 def mask_paths(folder: str) -> list[str]:
-    """The paths of the images below a folder."""
+    """Returns the relative paths of all images below a folder."""
     return images_among(_paths(folder))
 
 
 def read_example_mask(folder: str, path: str) -> ExampleMask:
-    """One image of a folder as a mask; UnitError if it cannot be read. A photograph is one that is not used.
+    """Reads one image of a folder as a mask, and marks it as unused if it is clearly a photograph.
 
-    Even soft masks are mostly background or object. So are photographs of something before black or white: only their
-    likeness to an input tells these.
+    Even soft masks are mostly background or object. So are photographs of something against black or white, which only
+    their similarity to an input reveals. Raises UnitError if the image cannot be read.
     """
     url = storage.join(storage.absolute(folder), path)
     file = read_mask_file(url)
@@ -188,7 +195,7 @@ def read_example_mask(folder: str, path: str) -> ExampleMask:
 
 
 def has_only_masks(spec: str, limits: DecodeLimits) -> bool:
-    """Whether examples may be written into a folder, and deleted there: it has no photographs and no annotations."""
+    """Returns whether a folder has no photographs or annotations, so that examples may be written and deleted in it."""
     if not storage.is_folder(spec):
         return False
     with as_gwm_error(UnitError, "examples"):
@@ -198,12 +205,12 @@ def has_only_masks(spec: str, limits: DecodeLimits) -> bool:
 
 
 def is_empty(mask: ExampleMask) -> bool:
-    """Whether it says that nothing is there."""
+    """Returns whether a mask has no foreground pixel."""
     return not coco.area({"size": [*mask.size_px], "counts": mask.rle})
 
 
 def examples_digest(masks: Sequence[ExampleMask]) -> str:
-    """Equal for the same masks of the same images, wherever they lie."""
+    """Returns a hash of the masks and their relative paths, which does not depend on where their folder is."""
     as_spelled = (mask.as_spelled or mask for mask in masks)
     return hashlib.sha256(repr([tuple(mask[:3]) for mask in as_spelled]).encode()).hexdigest()
 
@@ -213,7 +220,10 @@ def _paths(folder: str) -> list[str]:
 
 
 def _of_folder(folder: str, limits: DecodeLimits) -> list[ExampleMask]:
-    """Its annotations, if it has any and its images are not their masks; else those of its images that are masks."""
+    """Reads a folder's example masks from its annotation files, or else from those of its images that are masks.
+
+    The annotations are used if they show an object and the folder's images are not masks themselves.
+    """
     paths = _paths(folder)
     images = images_among(paths)
     texts = [storage.join(folder, path) for path in paths if suffix_of(path) in (".json", ".txt")]
@@ -241,7 +251,11 @@ def _of_folder(folder: str, limits: DecodeLimits) -> list[ExampleMask]:
 
 
 def _are_masks(folder: str, images: Sequence[str], texts: Sequence[str], limits: DecodeLimits) -> bool:
-    """Whether there are images, and neither their folder, nor their tones, nor an annotation says otherwise."""
+    """Returns whether a folder's images are masks.
+
+    They are not if there are none, if one is in a folder `images`, has the tones of a photograph, or is named in a JSON
+    annotation.
+    """
     if not images or any("images" in path.split("/") for path in images):
         return False
     if any(sandboxed(limits, read_example_mask, folder, path).may_be_photograph for path in images):
@@ -252,7 +266,7 @@ def _are_masks(folder: str, images: Sequence[str], texts: Sequence[str], limits:
 
 
 def _limited(masks: Iterable[ExampleMask]) -> list[ExampleMask]:
-    """The masks; UnitError as soon as too many of them show something."""
+    """Collects masks into a list, and raises UnitError as soon as more than MOST_EXAMPLES of them are not empty."""
     taken, count = [], 0
     for mask in masks:
         taken.append(mask)
@@ -262,7 +276,7 @@ def _limited(masks: Iterable[ExampleMask]) -> list[ExampleMask]:
 
 
 def _with_copies(masks: Sequence[ExampleMask], folder: str) -> list[ExampleMask]:
-    """The masks with the URLs of the images that Roboflow exports beside them, all as JPEG."""
+    """Returns the masks, and gives those from Roboflow the URL of the image copy beside them, always a JPEG."""
     stems = [_stem(MASK_MARK.sub("", mask.path)) for mask in masks]
     return [
         mask._replace(fit="stretch", drawn_on=storage.join(folder, f"{stem}.jpg")) if ".rf." in stem else mask
@@ -271,14 +285,17 @@ def _with_copies(masks: Sequence[ExampleMask], folder: str) -> list[ExampleMask]
 
 
 def _without_unlabelled(masks: Sequence[ExampleMask]) -> Iterator[ExampleMask]:
-    """Marks the masks of unlabelled images as unused. They stay, as they are part of the digest in existing outputs."""
+    """Marks the masks of unlabelled images as unused, but keeps them because existing outputs' digests include them."""
     used = [mask for mask in masks if mask.is_used]
     drops = _are_unlabelled(sum(map(is_empty, used)), len(used), are_exported=used[0].is_annotation)
     return (mask._replace(is_used=False) if drops and is_empty(mask) else mask for mask in masks)
 
 
 def _are_unlabelled(count: int, total: int, *, are_exported: bool, advice: str = "") -> bool:
-    """Decides and says whether nobody has looked at so many empty images: tools export all images of a task."""
+    """Returns whether `count` empty examples of `total` are so many that they count as unlabelled, and tells the user.
+
+    Labelling tools export all images of a task, also those that nobody has looked at.
+    """
     are_unlabelled = total > MOST_EXAMPLES or (are_exported and 2 * count > total)
     if are_unlabelled:
         say_once(

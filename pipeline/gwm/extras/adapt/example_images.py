@@ -1,4 +1,4 @@
-"""Finds the photograph or the frame of each example's mask, by their names."""
+"""Finds the photograph or video frame that each example mask belongs to, by their names."""
 
 import posixpath
 from collections import defaultdict
@@ -32,15 +32,18 @@ from gwm_model.images import Image, anchor_positions
 from gwm_model.originals import TURNED
 
 ARCHIVES_SEARCHED = 32
-"""Beyond so many archives, an example's path must name its own."""
+"""If the inputs have more archives than this, only those that an example's path names are searched."""
 VIDEOS_SEARCHED = 32
-"""The same for videos."""
+"""After this many videos, only those that an example's path names are searched."""
 LISTED_AT_ONCE = 20_000
-"""The search for the images of boxes may end after each so many inputs: to list 100 million would take hours."""
+"""The search for the images of example boxes checks whether it is complete each time it has listed this many inputs.
+
+Listing 100 million inputs would take hours.
+"""
 
 
 def some_pictures(inputs: Sequence[Source], count: int, limits: DecodeLimits) -> list[Picture]:
-    """About so many pictures, spread over all photographs and over the frames of all videos."""
+    """Returns up to `count` pictures, spread over all photographs and over the frames of all readable videos."""
     every = [Picture(each) for each in inputs if each.kind == "image"]
     videos = [each for each in inputs if each.kind != "image"]
     for video in videos:
@@ -55,13 +58,16 @@ def some_pictures(inputs: Sequence[Source], count: int, limits: DecodeLimits) ->
 
 
 def read_example(picture: Picture, mask: ExampleMask, limits: DecodeLimits) -> tuple[Image, Mask]:
-    """An example's image and mask, both downscaled; GwmError if the two do not fit."""
+    """Reads an example's image and mask, both downscaled. Raises GwmError if the mask does not fit the image."""
     image, fitted = read_with_full_mask(picture, mask, limits)
     return image, resized_mask(fitted, image.shape[:2])
 
 
 def read_with_full_mask(picture: Picture, mask: ExampleMask, limits: DecodeLimits) -> tuple[Image, Mask]:
-    """An example's downscaled image, and its mask at the size of the upright original; GwmError if they do not fit."""
+    """Reads an example's downscaled image, and its mask at the size of the upright original.
+
+    Raises GwmError if the image cannot be read, or if the mask does not fit it.
+    """
     with as_gwm_error(UnitError, f"The image of the example {printable(mask.path)} cannot be read"):
         image, size_px = picture.read(limits)
         may_be_turned = picture.frame_index is None and size_px != mask.size_px == size_px[::-1]
@@ -83,7 +89,7 @@ def read_with_full_mask(picture: Picture, mask: ExampleMask, limits: DecodeLimit
 
 
 class InputSearch:
-    """Watches inputs pass, and keeps those that some labels may mean."""
+    """Collects, while the inputs are listed, those that the paths of some labels may refer to."""
 
     def __init__(self, paths: Sequence[str], limits: DecodeLimits) -> None:
         self._limits, self._is_named = limits, name_filter(paths)
@@ -91,13 +97,13 @@ class InputSearch:
         self._archives, self._photographs, self._videos = list[Source](), list[Source](), list[Source]()
 
     def watch(self, sources: Iterable[Source]) -> Iterator[Source]:
-        """The same sources."""
+        """Yields the sources unchanged, and remembers those that the labels may refer to."""
         for source in sources:
             self._look_at(source)
             yield source
 
     def watch_until_found(self, sources: Iterable[Source], paths: Sequence[str]) -> Iterator[Source]:
-        """Yields the first sources, and more of them only while one of these labels has no image."""
+        """Yields sources, and stops at a multiple of LISTED_AT_ONCE once each label in `paths` has an image."""
         for count, source in enumerate(self.watch(sources), 1):
             yield source
             if count % LISTED_AT_ONCE == 0 and (not paths or all(map(self.pairing().fitting, paths))):
@@ -113,7 +119,7 @@ class InputSearch:
             self._videos.append(source)
 
     def pairing(self) -> Pairing:
-        """The pairing with the inputs that have passed."""
+        """Returns a `Pairing` of labels with the inputs that were listed so far, including the members of archives."""
         archives, self._archives = self._archives, []
         if len(archives) > ARCHIVES_SEARCHED:
             archives = [each for each in archives if posixpath.basename(each.name) in self._folders]
@@ -123,14 +129,14 @@ class InputSearch:
 
 
 class ExampleSearch(InputSearch):
-    """Finds the input of each example mask. The name that gwm itself gives to a mask counts first."""
+    """Finds the input of each example mask. A match with the name that gwm itself gives to a mask has priority."""
 
     def __init__(self, masks: Sequence[ExampleMask], limits: DecodeLimits) -> None:
         self._masks = masks = [mask for mask in masks if mask.is_used]
         super().__init__([path for mask in masks for path in _image_paths(mask)], limits)
         self._exact: dict[str, Picture | None] = {mask.path: None for mask in masks if not mask.is_annotation}
         self._own_files = {mask.url for mask in masks if not mask.may_be_photograph}
-        """Masks may lie among the inputs."""
+        """The URLs of the mask files, which are skipped if they are among the inputs."""
 
     def _look_at(self, source: Source) -> None:
         if source.url not in self._own_files:
@@ -139,7 +145,10 @@ class ExampleSearch(InputSearch):
                 self._exact[path] = Picture(source)
 
     def pictures(self, images: str) -> dict[Picture, ExampleMask]:
-        """The picture of each mask, once all inputs have passed; GwmError names a mask that has none, or two."""
+        """Returns the example masks by the picture that each belongs to. Call it after all inputs were listed.
+
+        Raises GwmError, which names the mask, if one matches no picture or two.
+        """
         pairing, claims = self.pairing(), defaultdict[Picture, list[ExampleMask]](list)
         for mask in self._masks:
             path = next(filter(pairing.fitting, _image_paths(mask)), mask.path)
@@ -164,14 +173,17 @@ class ExampleSearch(InputSearch):
         return chosen
 
     def _is_photograph(self, mask: ExampleMask, pictures: Sequence[Picture]) -> bool:
-        """Whether a file that was taken for a mask is one of these inputs, or a copy of one."""
+        """Returns whether a supposed mask is really one of these inputs, or a copy of one, and tells the user if so."""
         alike = (likeness(mask.url, picture, self._limits) or 0 for picture in pictures)
         if is_copy := mask.may_be_photograph and max(alike, default=0) > SAME_PICTURE:
             say_once("gwm: some files among the examples are input images, not masks, and are left out.")
         return is_copy
 
     def _one_of(self, masks: list[ExampleMask], picture: Picture) -> ExampleMask | None:
-        """The mask of a picture. Of Roboflow's copies that which shows the same view, if one does."""
+        """Chooses a picture's mask among those that match its name. Raises GwmError if they conflict.
+
+        Among Roboflow's copies, it chooses the one that shows the same view, and returns None if none does.
+        """
         if all(each.drawn_on and storage.exists(each.drawn_on) for each in masks):
             alike, mask = max((likeness(each.drawn_on, picture, self._limits) or 0, each) for each in masks)
             if alike < SAME_VIEW:
@@ -185,7 +197,7 @@ class ExampleSearch(InputSearch):
 
 
 def _image_paths(mask: ExampleMask) -> list[str]:
-    """The paths that a mask's image may have. The suffix of a mask file says nothing of it."""
+    """Returns the paths that a mask's image may have. A mask file's suffix is dropped, as the image's may differ."""
     if mask.is_annotation:
         return [mask.path]
     return [posixpath.splitext(path)[0] for path in (mask.path, MASK_MARK.sub("", mask.path))]

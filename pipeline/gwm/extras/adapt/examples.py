@@ -47,11 +47,11 @@ from gwm_model.inference.object_finder import default_finder
 from gwm_model.networks.segmenter import Segmenter
 
 WITHOUT_EXAMPLES = "without-examples"
-"""In the folder of a model that has seen labels: the model that it started from."""
+"""The subfolder in which a model that was fitted to labels keeps the model that it started from."""
 NUM_UNLABELLED = 32
-"""Pictures that tell what is usual in the corpus."""
+"""The number of unlabelled pictures from which the statistics of the inputs' features are estimated."""
 SIDE_PX = 2048
-"""Larger examples are shrunk. All are kept as JPEG, so that 200 of them fit into memory."""
+"""Examples with a longer side than this are downscaled. All are kept as JPEG, so that 200 of them fit into memory."""
 PARTIAL = (
     "The examples seem to be labelled only in part, and an object without a box trains the model to miss such "
     f"objects: label all objects of each image, as {GUIDE} says."
@@ -79,7 +79,7 @@ class BoxedExamples(NamedTuple):
         return max(int(max(as_pixels(example.image).shape[:2])) for example in self.images)
 
     def class_name(self) -> str | None:
-        """Returns what the examples call their objects, if these are of one class that has a name."""
+        """Returns the examples' class name, or None unless all their objects are of one class that has a name."""
         name, *others = self.truth.counts
         return None if others or name == UNNAMED or name.isdecimal() else name
 
@@ -90,7 +90,10 @@ class BoxedExamples(NamedTuple):
 
 
 def without_examples(model: Model) -> Segmenter:
-    """The model as it was before it saw any label: a fit that starts from an earlier one could not be checked."""
+    """Returns a model as it was before it was fitted to labels, or the built-in model if that state was not kept.
+
+    A fit that starts from an earlier fit could not be validated.
+    """
     earlier = storage.join(model.url, WITHOUT_EXAMPLES)
     if storage.exists(storage.join(earlier, CONFIG_FILE)):
         inform(f"gwm: the fit starts from {earlier}, so earlier examples count only if they are given again.")
@@ -104,7 +107,10 @@ def without_examples(model: Model) -> Segmenter:
 def example_learner(
     start: Segmenter, inputs: Sequence[Source], limits: DecodeLimits, precision: InferencePrecision
 ) -> ExampleLearner:
-    """A learner that has seen some of the unlabelled inputs; GwmError if no backbone can be had."""
+    """Returns an `ExampleLearner` that is set up with a sample of the unlabelled inputs.
+
+    Raises GwmError if no input can be read, or if no backbone can be loaded.
+    """
     unlabelled = []
     for picture in some_pictures(inputs, NUM_UNLABELLED, limits):
         with suppress(UnitError):
@@ -136,7 +142,10 @@ def fit_to_examples(
 def read_boxed_examples(
     truth: ObjectTruth, pairing: Pairing, config: AdaptConfig, side_px: int = SIDE_PX
 ) -> BoxedExamples:
-    """Reads the image that each example brings, or else the input that it names. GwmError if there is none."""
+    """Reads the image of each example with boxes: the one that comes with its labels, or else the input that it names.
+
+    Raises GwmError if an example has neither, unless it is empty.
+    """
     paths = [labels.path for labels in truth.images if not labels.url]
     named_inputs = dict(zip(paths, pairing.pair([(path, "") for path in paths], truth.root), strict=True))
     examples = BoxedExamples(truth, [], [])
@@ -190,7 +199,7 @@ def _box_example(labels: ImageObjects, picture: Picture, limits: DecodeLimits, s
 
 
 class FitToBoxes(Stage[Sequence[BoxExample], tuple[InstanceHead | None, Expectation]]):
-    """The stage that fits an instance head. It brings its networks along, so that no worker downloads weights."""
+    """The stage that fits an instance head. It carries its networks with it, so that no worker downloads weights."""
 
     has_network = True
 
@@ -202,7 +211,7 @@ class FitToBoxes(Stage[Sequence[BoxExample], tuple[InstanceHead | None, Expectat
         self._finder_of = partial(default_finder, precision=precision)
 
     def load(self, device: str, num_threads: int) -> None:
-        """Sets up torch, and puts copies of the networks onto a GPU."""
+        """Sets up torch, and copies the networks to the device if that is a GPU."""
         flush_denormals()
         set_up_torch(num_threads, device)
         if device != "cpu":
@@ -210,7 +219,7 @@ class FitToBoxes(Stage[Sequence[BoxExample], tuple[InstanceHead | None, Expectat
             self._sam = self._sam and deepcopy(self._sam).to(device)
 
     def work(self, unit: Sequence[BoxExample]) -> Iterator[tuple[InstanceHead | None, Expectation]]:
-        """Yields the head for these examples, and what to expect of it."""
+        """Fits an instance head to the examples, and yields it with its expected quality."""
         with as_gwm_error(ValueError):
             extractor = self._finder_of(self._start).extractor
             fitted, expected = fit_to_boxes(extractor, unit, self._finder_of, Progress.within_unit, self._sam)
@@ -247,7 +256,7 @@ def fit_instance_head(
 
 
 def _names_by_identity(pictures: Iterable[Picture]) -> dict[str, str]:
-    """Returns what a model records of its examples, so that `gwm evaluate` recognises them."""
+    """Returns the pictures' file names by their identities, which a model records so that `gwm evaluate` knows them."""
     return {
         picture.identity(): printable(without_secrets(posixpath.basename(picture.title)))
         for picture in pictures
@@ -260,7 +269,7 @@ def write_labelled(url: str, examples: Sequence[Picture]) -> None:
 
 
 def chosen_class_id(truth: ObjectTruth, chosen: Sequence[str]) -> int | None:
-    """Returns the number of the examples' only class, if `classes=` has `chosen` it among several."""
+    """Returns the id of the examples' only class if `classes=` has chosen it among several, and None otherwise."""
     if chosen and len(truth.classes) == 1 and len(truth.category_ids) > 1:
         return truth.classes[0].id
     return None

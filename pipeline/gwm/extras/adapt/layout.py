@@ -8,7 +8,7 @@ VIDEO_LIST = "work/videos.txt"
 MOTION_WORK = Layout(
     files=(VIDEO_LIST,), nested={"work/flow": FLOW, "work/model": TRAINING, "work/start": WEIGHTS}
 )
-"""What the training on videos writes."""
+"""The files that training on videos writes."""
 ADAPTATION = Layout(
     files=(*MODEL_FILES, LABELLED, TYPICAL, FALLBACK_MARK),
     nested={"without-examples": WEIGHTS},

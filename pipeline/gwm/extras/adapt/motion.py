@@ -1,7 +1,8 @@
-"""Learns from videos: their flow is computed, a head is trained on it, and the better model is kept.
+"""Trains a model on videos: computes their flow, trains a head on it, and keeps the better of the old and new models.
 
-The model segments these very videos, so it learns from clips and without a linear probe. With the single frames of
-`gwm prepare` and the probe of `gwm train`, J was 1.6 lower on canoe and 3.5 on sbi-candela, in single runs.
+The model will segment these same videos, so it is trained on clips and without a linear probe. With the single frames
+of `gwm prepare` and the probe of `gwm train`, J was 1.6 points lower on the video canoe and 3.5 lower on sbi-candela,
+in single runs.
 """
 
 from collections.abc import Iterator, Sequence
@@ -44,27 +45,33 @@ from gwm_model.networks.heads import LinearProbe
 from gwm_model.networks.segmenter import Segmenter
 
 FINE_TUNING = OptimizerConfig(learning_rate=3e-4, warmup_steps=10)
-"""For a model that has learned from motion already."""
+"""The optimizer config for a model that was already trained on motion."""
 SHORT_FRAMES, SHORT_BATCH, SHORT_SHARE = 64, 4, 0.6
-"""So few frames of videos are learned in batches of this size and in this share of the steps. That takes two fifths of
-the time, and J is about the same: 76.8 and 77.2 on three clips of 48 frames."""
+"""With at most SHORT_FRAMES frames, training uses batches of SHORT_BATCH and SHORT_SHARE of the steps.
+
+That takes two fifths of the time, and J is about the same: 76.8 and 77.2 on three clips of 48 frames.
+"""
 LONG_FRAMES = 512
 FLOW_SIDE_PX = 240
 MOVING_SHARE = 0.75
 CANDIDATES = 16
-"""So many times the clips that are needed may be decoded, to find those in which something moves."""
+"""Up to this many times the needed number of clips may be decoded, to find clips in which something moves."""
 CHECKPOINTS = 10
-"""In the course of training: what a kill may cost is a tenth of it."""
+"""The number of checkpoints in a training run, so that a killed run loses at most a tenth of its steps."""
 FRAMES_COMPARED = 32
-"""Frames, spread over the videos, whose flow tells two models apart."""
+"""The number of frames, spread over the videos, on whose flow two models are compared."""
 CLEAR_GAIN = 0.1
-"""A smaller difference in `motion_agreement` may be chance, for few frames are held out: the motion loss decides."""
+"""A smaller difference in `motion_agreement` may be chance, as few frames are held out, so the motion loss decides."""
 
 
 def learn_from_motion(
     run: Run, job: Job[AdaptConfig], objective: ObjectiveConfig, videos: Sequence[Source], scale: float = 1.0
 ) -> tuple[Model, Measured]:
-    """A model that was trained by the videos' motion, or the job's own where that is better; `scale` is its input's."""
+    """Trains a model on the videos' motion, and returns it, or the job's own model if that is better.
+
+    The second result is the motion loss before and after training, if the job has a model. `scale` multiplies the
+    network's input size.
+    """
     work, usual = storage.join(job.output.url, "work"), job.config.segmenter
     flow = flow_of_videos(run, job.config, videos, work, scale)
     larger = replace(usual, height_px=round(scale * usual.height_px), width_px=round(scale * usual.width_px))
@@ -79,7 +86,11 @@ def learn_from_motion(
 
 
 def input_scale(plan: LearningPlan) -> float:
-    """The scale of the input: larger where all that moves is small, unless the user has chosen a model or a size."""
+    """Returns the factor by which the network's input is enlarged, which is above 1 if all moving objects are small.
+
+    It is 1 if the user has chosen a model or a segmenter config, or if there are photographs. A resumed run keeps its
+    factor.
+    """
     config = plan.job.config
     if begun := Dataset.found(storage.join(plan.job.output.url, "work", "flow")):
         return float(begun.record.number("decode.short_side_px") / FLOW_SIDE_PX)
@@ -98,10 +109,11 @@ def input_scale(plan: LearningPlan) -> float:
 def flow_of_videos(
     run: Run, config: AdaptConfig, videos: Sequence[Source], work: str, scale: float = 1.0
 ) -> FlowDataset:
-    """The flow of some clips of each video, in the folder `work`; GwmError if no video gives any.
+    """Computes the flow of some clips of each video in the folder `work`, and returns it as a dataset.
 
-    In most clips something moves, however rare these are. The others show the scene at rest, if it ever is. Where only
-    a sample is taken, the clips have half the length: neighbouring frames add little to what other clips teach.
+    Most of the chosen clips have motion, however rare such clips are. The others show the scene at rest, if it ever is.
+    If the videos are only sampled, the clips have half the length, because neighbouring frames add little to what other
+    clips teach. Raises GwmError if no video gives any flow.
     """
     clips_each = CANDIDATES * max(1, config.max_frames // (CLIP_FRAMES * len(videos)))
     decode = DecodeConfig(
@@ -119,9 +131,9 @@ def flow_of_videos(
     )
     if is_useless(prepare, videos):
         ownership.delete_declared(config.output, MOTION_WORK)
-    if Dataset.found(storage.join(work, "model")):  # a training goes on with the flow that it began with
+    if Dataset.found(storage.join(work, "model")):  # resumed training keeps the flow that it began with
         return open_flow_dataset(prepare.output)
-    if begun := Dataset.found(prepare.output):  # an earlier version had fewer candidates, and longer clips
+    if begun := Dataset.found(prepare.output):  # older outputs have fewer candidates and longer clips
         clips = {key: begun.record.section("decode")[key] for key in ("max_clips", "clip_frames")}
     else:
         clips = {"clip_frames": CLIP_FRAMES // 2} if are_sampled(videos, config) else {}
@@ -132,9 +144,9 @@ def flow_of_videos(
         config.output, VIDEO_LIST, "\n".join(public_url(video.url) for video in videos).encode()
     )
 
-    # Unlike that file, `videos` have their clips' times, and the signatures that no file may hold.
+    # Unlike the list in that file, `videos` have their clips' times, and URL signatures, which must not be stored.
     add_flow(run, replace(prepare, max_frames=max(1, round(MOVING_SHARE * max_frames))), videos)
-    ownership.delete_declared(prepare.output, layouts.SKIPPED_UNITS)  # these clips come first now
+    ownership.delete_declared(prepare.output, layouts.SKIPPED_UNITS)  # the skipped clips now come first
     output = add_flow(run, replace(prepare, skip_motionless=False, max_frames=max_frames), videos)
     if next(output.shards(), None) is None:
         first = "".join(f" ({record['reason']})" for record in output.quarantined()[:1])
@@ -145,7 +157,10 @@ def flow_of_videos(
 
 
 def are_sampled(videos: Sequence[Source], config: AdaptConfig) -> bool:
-    """Whether short clips do: for long videos, and where each gets two and they cannot cover all frames."""
+    """Returns whether the videos are only sampled, so that clips of half the length are enough.
+
+    That is so if the videos are long, or if each gets at least two short clips and these cannot cover all frames.
+    """
     if not (found := lengths(videos, config.decode)):
         return False
     num_frames = config.max_frames // 2
@@ -164,10 +179,10 @@ def add_flow(run: Run, config: PrepareConfig, videos: Sequence[Source]) -> Datas
 
 
 def is_useless(prepare: PrepareConfig, videos: Sequence[Source]) -> bool:
-    """Whether the flow that an earlier run left is to be computed anew, so that today's `decode` options hold.
+    """Returns whether the flow from an earlier run must be recomputed, so that the current `decode` options apply.
 
-    That is so if all of it failed, perhaps for too low a limit, or if an earlier version ignored `value_range` or the
-    times of clips.
+    That is so if all of it failed, perhaps because a limit was too low, or if it is from an older version of gwm that
+    ignored `value_range` or the times of clips.
     """
     begun = Dataset.found(prepare.output)
     if begun is None:
@@ -183,7 +198,10 @@ def is_useless(prepare: PrepareConfig, videos: Sequence[Source]) -> bool:
 def train_config(
     job: Job[AdaptConfig], objective: ObjectiveConfig, flow: FlowDataset, work: str
 ) -> TrainConfig:
-    """The training that starts from the job's model, if it has one."""
+    """Returns the config for training on the flow, which starts from the job's model if it has one.
+
+    If that model is only a linear probe, a copy with a fresh head is written into `work` and used as the start.
+    """
     config = job.config
     start, segmenter, optimizer = None, config.segmenter, OptimizerConfig()
     if job.model is not None:
@@ -192,7 +210,7 @@ def train_config(
             start, optimizer = storage.join(work, "start"), OptimizerConfig()
             fresh = with_fresh_head(job.model.segmenter(), config.segmenter)
             segmenter = fresh.config
-            if not storage.exists(storage.join(start, CONFIG_FILE)):  # a rerun goes on from the same head
+            if not storage.exists(storage.join(start, CONFIG_FILE)):  # a rerun resumes from the same head
                 write_segmenter(fresh, ownership.mark_nested(start))
     output = storage.join(work, "model")
     begun, may_quantise = Dataset.found(output), config.precision in ("auto", "int8")
@@ -213,7 +231,10 @@ def train_config(
 def better_model(
     job: Job[AdaptConfig], trained: Model, flow: FlowDataset, objective: ObjectiveConfig
 ) -> tuple[Model, Measured]:
-    """The trained or the given model, whichever agrees better with the motion; its validation goes into the output."""
+    """Returns the trained or the given model, whichever agrees better with the motion, and the motion losses of both.
+
+    The chosen model's validation results are written into the output. Without a given model, no losses are measured.
+    """
     model, validation, found = trained, read_validation(trained.url), Measured()
     if job.model is not None:
         models = {"before": job.model, "after": trained}
@@ -229,13 +250,16 @@ def better_model(
 
 
 def is_short(num_frames: int, trained: str) -> bool:
-    """Whether small steps are enough; a training that an earlier version has begun in large ones goes on in these."""
+    """Returns whether there are few enough frames for the short training schedule with small batches.
+
+    A run that an older version of gwm began with large batches continues with them.
+    """
     begun = Dataset.found(trained)
     return num_frames <= SHORT_FRAMES and (begun is None or begun.record.number("batch_size") == SHORT_BATCH)
 
 
 def in_small_steps(config: TrainConfig) -> TrainConfig:
-    """The training for a short video."""
+    """Returns the training config for short videos, with fewer steps, smaller batches and a shorter warm-up."""
     return replace(
         config,
         num_steps=max(1, round(SHORT_SHARE * config.num_steps)),
@@ -245,7 +269,10 @@ def in_small_steps(config: TrainConfig) -> TrainConfig:
 
 
 def with_fresh_head(taught: Segmenter, config: SegmenterConfig) -> Segmenter:
-    """What only photographs have taught, with a head that videos can teach; the photographs keep their layer."""
+    """Returns a segmenter with the backbone of `taught` and a fresh head that can be trained on videos.
+
+    `taught` was trained only on photographs. Its linear probe is kept for still images.
+    """
     own = taught.config
     config = replace(config, backbone=own.backbone, height_px=own.height_px, width_px=own.width_px)
     prior = (
@@ -261,7 +288,7 @@ def with_fresh_head(taught: Segmenter, config: SegmenterConfig) -> Segmenter:
 
 @torch.no_grad()
 def unexplained_flow(segmenter: Segmenter, flow: FlowDataset, objective: ObjectiveConfig) -> float:
-    """The flow term of the objective, the mean over a few frames of the dataset, always the same ones."""
+    """Returns a segmenter's mean motion loss, the objective's flow term, on a fixed sample of the dataset's frames."""
     ids = np.linspace(0, flow.num_frames - 1, min(flow.num_frames, FRAMES_COMPARED)).astype(int).tolist()
     losses = []
     with uncached_loader(segmenter.eval(), flow, objective) as loader:
@@ -276,7 +303,7 @@ def unexplained_flow(segmenter: Segmenter, flow: FlowDataset, objective: Objecti
 def uncached_loader(
     segmenter: Segmenter, flow: FlowDataset, objective: ObjectiveConfig
 ) -> Iterator[BatchLoader]:
-    """A loader for frames that are read once."""
+    """Yields a batch loader without a cache, for frames that are read only once."""
     config = TrainConfig(
         flow=flow.dataset.url, output="", segmenter=segmenter.config, objective=objective, num_steps=1
     )

@@ -19,7 +19,10 @@ if TYPE_CHECKING:
 
 
 def check_learned(config: SegmentConfig, images: JobInputs) -> None:
-    """GwmError if the output's own model has learned from other images, or has started from another model."""
+    """Raises GwmError if the output's own model was trained on other inputs, or started from another model.
+
+    If files have only changed within the same inputs, it tells the user so.
+    """
     record = Dataset.read(own_model(config), kind="model").record
     learned_from = record.inputs
     if learned_from != storage.absolute(config.images) and not follow_inputs(
@@ -39,7 +42,7 @@ def check_learned(config: SegmentConfig, images: JobInputs) -> None:
 
 
 def learning_plan(config: SegmentConfig, images: JobInputs, *, needs_flow: bool = True) -> "LearningPlan":
-    """How the command learns its model; GwmError if it cannot."""
+    """Returns the plan by which `gwm segment` trains its own model. Raises GwmError if it cannot train one."""
     from gwm.extras.adapt.plan import plan_learning
 
     learning = AdaptConfig(
@@ -49,16 +52,16 @@ def learning_plan(config: SegmentConfig, images: JobInputs, *, needs_flow: bool 
         examples=config.examples,
         classes=config.classes,
         precision=config.precision,
-        report=ReportConfig(num_samples=0),  # that of the masks shows the same
+        report=ReportConfig(num_samples=0),  # the masks' report shows the same
     )
     learning = SharedOptions.of(config).applied_to(learning)
     return plan_learning(learning, images, needs_flow=needs_flow, labels=read_examples(config))
 
 
 def decided_by_learning(job: Job[SegmentConfig], begun: Dataset | None) -> list[str]:
-    """The values of a begun output that a model which is yet to be learned may turn out to have.
+    """Returns the keys of an existing output's recorded values that cannot be checked until the model is trained.
 
-    That is possible only if the output was made by a model of its own, which somebody has deleted since.
+    There are such keys only if the output was made by its own model, which somebody has deleted since.
     """
     if begun is None or begun.record.text("model") != job.values["model"]:
         return []
@@ -68,7 +71,7 @@ def decided_by_learning(job: Job[SegmentConfig], begun: Dataset | None) -> list[
 
 
 def check_examples(config: SegmentConfig, begun: Dataset | None, now: str | None) -> None:
-    """GwmError if the output or its model was begun with other examples than those that have the digest `now`."""
+    """Raises GwmError if the output or its model was started with other examples than those with the digest `now`."""
     before = begun.record.text("examples_sha256") if begun else now
     if before != now:
         made = "without examples" if before is None else "with other examples" if now else "with examples"

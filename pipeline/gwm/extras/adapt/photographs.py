@@ -1,4 +1,4 @@
-"""Fits a linear probe to photographs: the method is `gwm_model/extras/adapt/still_image_probe.py`."""
+"""Fits a linear probe to photographs, by the method in `gwm_model/extras/adapt/still_image_probe.py`."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -29,26 +29,31 @@ from gwm_model.networks.general import general_probe
 from gwm_model.networks.segmenter import Segmenter
 
 BATCH_SIZE = 8
-"""Photographs that a worker sees together."""
+"""The number of photographs that a worker processes together."""
 NUM_TYPICAL = 15
-"""Photographs that are named to be labelled first."""
+"""The number of photographs that are suggested to the user to label first."""
 
 Measured = dict[str, float]
-"""A measure without labels, `before` and `after`."""
+"""The values of a label-free metric under the keys `before` and `after` a training step."""
 CachedLogits = dict[str, Tensor]
-"""Patch logits by image digest, as `ObjectFinder.cached_logits`."""
+"""Patch logits by image digest, in the form of `ObjectFinder.cached_logits`."""
 
 
 def learn_from_photographs(
     run: JobRun, model: Model | None, photographs: Sequence[Source]
 ) -> tuple[Segmenter, Measured, CachedLogits]:
-    """The model, or a fresh segmenter, with a new linear probe if that is better; the measure; and its logits."""
+    """Fits a linear probe to photographs, and returns the segmenter, its `agreement` before and after, and its logits.
+
+    Without a model, a fresh segmenter gets the probe, and no agreement is measured. A given model gets the probe only
+    if that is better; otherwise it is returned unchanged, without logits. The photographs that are best to label first
+    are listed in the output.
+    """
     config: AdaptConfig = run.job.config
     has_learned = model is not None
     if model is None:
         fresh = fresh_segmenter(replace(config.segmenter, architecture="linear", num_masks=2))
         start = storage.join(run.job.output.url, "work", "start")
-        # Ray's workers need not fetch the backbone's weights
+        # The model is written for Ray's workers, so that they need not download the backbone's weights.
         model = Model.of(
             fresh, start, write_segmenter(fresh, ownership.mark_nested(start)) if run.executor.on_ray else ""
         )
@@ -85,7 +90,10 @@ def learn_from_photographs(
 def seen_photographs(
     run: JobRun, model: Model, photographs: Sequence[Source], *, has_learned: bool
 ) -> list[SeenPhotograph]:
-    """Features and pseudo-labels of the readable photographs, in their order whichever worker is first."""
+    """Returns the features and pseudo-labels of the readable photographs, in input order.
+
+    Raises GwmError if none can be read.
+    """
     urls = [photograph.url for photograph in photographs]
     starts = range(0, len(urls), BATCH_SIZE)
     left = {first: Photographs(first=first, urls=urls[first : first + BATCH_SIZE]) for first in starts}

@@ -1,4 +1,4 @@
-"""What learning will start from and learn from, found out and checked before anything is written."""
+"""Plans `gwm adapt`: chooses and checks the starting model and the training inputs before anything is written."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -42,39 +42,42 @@ from gwm_model.extras.adapt.examples import Example
 from gwm_model.images import anchor_positions
 
 ARCHIVES_OPENED = 32
-"""Archives to learn from, spread over all; with fewer, more members of each are looked at."""
+"""The number of archives that are sampled for training. If there are fewer, more members of each are looked at."""
 CLIP_FRAMES = 16
-"""Frames of one clip of a video."""
+"""The number of frames in one clip of a video."""
 SECONDS_ON_CPU = (0.9, 2.0, 0.3)
 SECONDS_ON_GPU = (0.05, 0.05, 0.05)
-"""For a photograph, for a video's frame with its flow by raft_small, and for a training step: for a forecast only."""
+"""The seconds per photograph, per video frame with its flow by raft_small, and per training step.
+
+SECONDS_ON_CPU has the same order. Both are used only to forecast the training time.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LearningPlan:
-    """The job of learning, whose `model` is the one that it starts from, and the inputs that were chosen."""
+    """A training job and the inputs that were chosen for it. The job's `model` is the one that training starts from."""
 
     job: Job[AdaptConfig]
     objective: ObjectiveConfig
-    """The one that the given model was trained with."""
+    """The objective that the given model was trained with."""
     photographs: Sequence[Source] = ()
     videos: Sequence[Source] = ()
     examples: Mapping[Picture, Example] = field(default_factory=dict)
     boxes: BoxedExamples | None = None
     is_finished: bool = False
-    """By an earlier run; then no inputs were chosen."""
+    """Whether an earlier run has finished the model. In that case no inputs are chosen."""
     listing: str = ""
     stamps: str = ""
-    """This and `listing` are as in `DatasetRecord`."""
+    """A hash of the input files' versions. `listing` hashes their names and sizes, both as in `DatasetRecord`."""
 
     @property
     def only_fits_examples(self) -> bool:
-        """Whether a given or the built-in model is fitted to examples, and learns nothing without labels first."""
+        """Whether a given or the built-in model is only fitted to examples, with no unsupervised training first."""
         return self.boxes is not None or (bool(self.examples) and self.job.model is not None)
 
     @property
     def workload(self) -> Workload:
-        """That of all its steps."""
+        """The workload of all the plan's steps."""
         return Workload.of(() if self.only_fits_examples else [*self.photographs, *self.videos])
 
 
@@ -85,7 +88,10 @@ def plan_learning(
     needs_flow: bool = True,
     labels: ExampleLabels | None = None,
 ) -> LearningPlan:
-    """The plan; GwmError for whatever cannot work. `sources` are those of `images`, if they were listed already."""
+    """Chooses the inputs, reads the examples and returns the training plan. Raises GwmError if it cannot work.
+
+    `sources` are the inputs that `images` names, if they were listed already.
+    """
     given = iter(inputs_of(config) if sources is None else sources)
     first = [*islice(given, READ_AT_ONCE)]
     masks, objects = labels = labels or read_examples(config)
@@ -126,7 +132,10 @@ def plan_learning(
 
 
 def check_rerun(config: AdaptConfig, sources: Iterable[Source]) -> None:
-    """GwmError if the output was begun with other options or inputs; says if it is outdated. Writes nothing."""
+    """Raises GwmError if the output was started with other options or inputs, and warns if it is outdated.
+
+    It writes nothing.
+    """
     first = [*islice(sources, READ_AT_ONCE)]
     job, _ = open_job(config, read_examples(config).digest, first)
     job.check_output(unknown=["images"] * follow_inputs(job.output.url, config.images, first, writes=False))
@@ -135,7 +144,7 @@ def check_rerun(config: AdaptConfig, sources: Iterable[Source]) -> None:
 
 
 def inputs_of(config: AdaptConfig | DistillConfig) -> Iterator[Source]:
-    """The inputs that `images` names, read as an earlier run into this output has read them."""
+    """Lists the inputs that `images` names, in the same way as an earlier run into this output did."""
     begun = read_record(config.output) or DatasetRecord()
     limits = begun.recorded_list_options(config.decode)
     every = not begun.settings.groups_recordings
@@ -157,7 +166,7 @@ def say_if_outdated(config: AdaptConfig | DistillConfig, sources: Iterable[Sourc
 def open_job(
     config: AdaptConfig, examples_sha256: str | None, sources: Sequence[Source]
 ) -> tuple[Job[AdaptConfig], ObjectiveConfig]:
-    """The job with the model that it starts from, and the objective that this was trained with."""
+    """Returns the job with its starting model, and the objective that this model was trained with."""
     config = replace(config, output=storage.absolute(config.output), images=storage.absolute(config.images))
     config = replace(config, examples=config.examples and storage.absolute(config.examples))
     start, objective = None, ObjectiveConfig()
@@ -177,13 +186,13 @@ def open_job(
     config = replace(config, segmenter=with_original_architecture(config.segmenter, existing))
     job = resolve("adapt", config, existing, contents, layout=ADAPTATION, model=start, sources=sources)
     check_job_precision(job)
-    return job.without("precision"), objective  # still images are fitted in one piece, so no model mixes two
+    return job.without("precision"), objective  # stills are fitted in one go, so precisions never mix
 
 
 def chosen_inputs(config: AdaptConfig, sources: Iterable[Source]) -> tuple[list[Source], list[Source]]:
-    """Photographs and videos to learn from, each spread evenly over all that there are.
+    """Chooses the photographs and the videos to train on, each spread evenly over all inputs of their kind.
 
-    Further clips of a file get only the places that other videos leave.
+    A recording's further clips are chosen only if the other videos leave room for them.
     """
     num_videos = max(1, config.max_frames // CLIP_FRAMES)
     begun = read_record(config.output) or DatasetRecord()
@@ -207,7 +216,7 @@ def chosen_inputs(config: AdaptConfig, sources: Iterable[Source]) -> tuple[list[
 
 
 def check(job: Job[AdaptConfig], photographs: Sequence[Source], videos: Sequence[Source]) -> None:
-    """GwmError where weights cannot be had, or the model cannot learn from photographs."""
+    """Raises GwmError if needed weights cannot be loaded, or if the model cannot be trained on these inputs."""
     if job.model is None:
         fresh = Model.of(fresh_segmenter(job.config.segmenter), "", "")
         check_precision(job.config.precision, fresh, torch_device(job.config.placement.see_photographs))
@@ -222,7 +231,7 @@ def check(job: Job[AdaptConfig], photographs: Sequence[Source], videos: Sequence
 
 
 def check_takes_boxes(job: Job[AdaptConfig]) -> None:
-    """GwmError if the model cannot have an instance head, or if the built-in one cannot be had."""
+    """Raises GwmError if the model cannot have an instance head, or if the built-in model cannot be loaded."""
     backbone = (job.model.segmenter() if job.model else builtin_segmenter()).backbone
     if backbone is None or not backbone.is_transformer:
         raise GwmError(
@@ -231,9 +240,9 @@ def check_takes_boxes(job: Job[AdaptConfig]) -> None:
         )
 
 
-@cache  # it may read weights to see whose they are
+@cache  # it may read a weights file to see which network that belongs to
 def flow_estimator(config: AdaptConfig) -> EstimateFlowConfig:
-    """The estimator of the videos' flow; each frame's flow to the next one is enough to learn from."""
+    """Returns the config of the videos' flow estimator. Training needs only each frame's flow to the next one."""
     estimator = config.estimator
     if estimator == "auto":
         estimator = flow_network(on_gpu=torch_device(config.placement.see_photographs) == "cuda")
@@ -241,7 +250,10 @@ def flow_estimator(config: AdaptConfig) -> EstimateFlowConfig:
 
 
 def forecast(config: AdaptConfig, num_photographs: int, num_videos: int) -> str:
-    """What it learns from, and about how long that takes, by the seconds of each part; short videos take less."""
+    """Returns a message that says what the model is trained on, and about how long that takes.
+
+    The time is the sum of fixed estimates for each photograph, frame and step. Short videos take less.
+    """
     on_gpu = torch_device(config.placement.see_photographs) == "cuda"
     photograph_s, frame_s, step_s = SECONDS_ON_GPU if on_gpu else SECONDS_ON_CPU
     if num_videos and flow_estimator(config).estimator == "raft_large" and not on_gpu:
@@ -257,7 +269,7 @@ def forecast(config: AdaptConfig, num_photographs: int, num_videos: int) -> str:
 
 
 def objective_of(model: str) -> ObjectiveConfig:
-    """The objective that a model was trained with; the default where its folder does not say."""
+    """Returns the objective that a model was trained with, or the default if its folder does not record one."""
     found = Dataset.found(model)
     with as_gwm_error(
         (TypeError, ValueError), f"{model}/dataset.json names an objective that this gwm does not know"

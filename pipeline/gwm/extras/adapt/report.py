@@ -1,4 +1,4 @@
-"""The report of gwm adapt: some of the photographs and frames that were learned from, with their masks."""
+"""Writes the report of `gwm adapt`, which shows some of the training photographs and frames with their masks."""
 
 from collections.abc import Iterator, Mapping, Sequence
 
@@ -23,7 +23,7 @@ from gwm_model import ObjectFinder, Segmenter
 from gwm_model.images import Image, anchor_positions
 
 FRAMES_OF_A_VIDEO = 4
-"""At least: they decide together what its object is."""
+"""The report samples at least this many frames of a video, because they decide together what its object is."""
 
 
 def write_adaptation_report(
@@ -32,9 +32,10 @@ def write_adaptation_report(
     sources: Sequence[Source],
     measured: Mapping[str, Mapping[str, float]],
 ) -> None:
-    """Writes report.html beside the model. `measured` has what tells models apart without labels, `before` and `after`.
+    """Writes report.html beside the model.
 
-    Where a model was given, its masks are shown beside those of the one that has learned.
+    `measured` has the label-free metrics `before` and `after` training, by name. If a model was given, its masks are
+    shown beside those of the trained model.
     """
     config = job.config
     if config.report.num_samples == 0:
@@ -75,7 +76,7 @@ def _change(values: Mapping[str, float]) -> str:
 def _samples(
     source: Source, finders: Mapping[str, ObjectFinder], num_frames: int, limits: DecodeLimits
 ) -> Iterator[Sample]:
-    """A photograph, or some frames of a video, with the masks that each finder sees in them."""
+    """Yields the report's samples of a photograph or of some frames of a video, with each finder's masks."""
     try:
         images, numbers = _images(source, num_frames, limits)
     except UnitError as error:
@@ -94,7 +95,10 @@ def _samples(
 
 
 def _images(source: Source, num_frames: int, limits: DecodeLimits) -> tuple[Image, list[int | None]]:
-    """RGB [N, H, W, 3] at a report's size, and the number of each frame; a photograph has none."""
+    """Reads a photograph or some frames of a video, and returns them as RGB [N, H, W, 3] with their frame indices.
+
+    The images are downscaled for the report. A photograph's index is None.
+    """
     if source.kind == "image":
         return np.ascontiguousarray(Picture(source).read(limits)[0])[None], [None]
     index = sandboxed(limits, probe, source)

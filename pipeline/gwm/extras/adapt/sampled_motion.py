@@ -1,4 +1,7 @@
-"""What moves in a few frames of a video, by the labeller and OpenCV's flow: seconds of work, and no flow dataset."""
+"""Finds what moves in a few frames of a video, with the labeller and OpenCV's flow.
+
+This takes seconds and needs no flow dataset.
+"""
 
 import math
 from collections.abc import Iterator, Sequence
@@ -33,26 +36,26 @@ from gwm_model.scene.background import NOISE_LEVELS, Background, NumberedFrame, 
 BACKGROUND_FRAMES = 12
 PATCH_PX, CELLS = 14, 4
 INPUTS = InputSize((252, 448), PATCH_PX)
-"""Those of the default head, whose masks have CELLS along a patch: the labeller was tuned at this size."""
+"""The input size of the default head, at which the labeller was tuned. Its masks have CELLS cells along a patch."""
 VIDEOS_MEASURED, FRAMES_MEASURED = 3, 6
 SMALL_CELLS = 8 * CELLS**2
-"""What seems to cover no more than eight patches is small: the labeller takes in some of its surroundings."""
+"""An object is small if its pseudo-label, which includes some of its surroundings, covers at most eight patches."""
 LEAST_PIXELS, LARGER_SCALE = 1280 * 720, 1.5
-"""Videos of so many pixels may get a larger input. Smaller ones have gained nothing by it."""
+"""Videos with at least LEAST_PIXELS pixels may get an input LARGER_SCALE times as large; smaller ones gain nothing."""
 
 
 class SampledMotion(NamedTuple):
-    """The motion in one frame without its bars."""
+    """The pseudo-label of what moves in one frame, with the frame's letterbox bars cropped."""
 
     position: int
     content: Content
     label: Int8[np.ndarray, "i j"]
     is_scenery: Bool[np.ndarray, "i j"]
-    """Where the background always stirs, as leaves and water do, and the labeller is not sure of an object."""
+    """Marks where the background always moves, as leaves and water do, and the labeller is not sure of an object."""
 
 
 def lengths(videos: Sequence[Source], decode: FrameSelection) -> list[int]:
-    """The numbers of frames of some of the videos; none if one cannot be read."""
+    """Returns the frame counts of a sample of the videos, or an empty list if one of these cannot be read."""
     try:
         some = (videos[place] for place in anchor_positions(len(videos), VIDEOS_MEASURED))
         return [len(sandboxed(decode, probe, video).selected(decode)) for video in some]
@@ -61,7 +64,7 @@ def lengths(videos: Sequence[Source], decode: FrameSelection) -> list[int]:
 
 
 def has_small_objects(videos: Sequence[Source], segmenter: Segmenter, decode: FrameSelection) -> bool:
-    """Whether all that moves is small in each of some videos, and these have the pixels for a larger input."""
+    """Returns whether each sampled video has only small moving objects, and enough pixels for a larger input."""
     for video in (videos[place] for place in anchor_positions(len(videos), VIDEOS_MEASURED)):
         try:
             index = sandboxed(decode, probe, video)
@@ -99,7 +102,7 @@ def segmenter_with_prior(segmenter: Segmenter) -> Segmenter:
 
 @cache
 def _builtin_without_download() -> Segmenter | None:
-    """Returns the built-in model if its weights are at hand: a trained model must run without a network."""
+    """Returns the built-in model if its weights need no download, or else None: a trained model must run offline."""
     backbone = BackboneConfig()
     if weights_from_environment(backbone) is None and cached_dinov2(backbone.name) is None:
         return None
@@ -117,7 +120,10 @@ def sample_motion(
     segmenter: Segmenter,
     limits: DecodeLimits,
 ) -> Iterator[SampledMotion]:
-    """The motion at the wanted positions of a video of this height and width; UnitError if it cannot be read."""
+    """Yields the motion in the wanted frames of a video, whose height and width are `size_px`.
+
+    The video's last frame and frames just before a cut are skipped. Raises UnitError if the video cannot be read.
+    """
     if not (chosen := [at for at in wanted if at + 1 < len(frames)]):
         return
     spread = anchor_positions(len(frames), BACKGROUND_FRAMES)

@@ -31,22 +31,22 @@ class Photographs:
     """Photographs that a worker processes together."""
 
     first: int
-    """Number of the first among all."""
+    """The index of this batch's first photograph among all photographs."""
     urls: Sequence[str]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SeenPhotograph:
-    """Features and pseudo-labels of one photograph, with its aspect ratio."""
+    """The features and pseudo-labels of one photograph, on a patch grid with its aspect ratio."""
 
     features: npt.NDArray[np.float16]
-    """[C, h, w]: all maps of the backbone."""
+    """All feature maps of the backbone, concatenated to [C, h, w]."""
     pseudo_labels: Sequence[npt.NDArray[np.bool_]]
-    """[h, w]: the model's mask; or before it has learned, one from each feature map."""
+    """Masks [h, w]: the model's own mask if it is trained, or else one normalised cut for each feature map."""
     picture: Image
-    """The photograph with a few pixels for each patch."""
+    """A thumbnail of the photograph, with a few pixels for each patch."""
     digest: str
-    """The hash of its pixels at the input size."""
+    """The hash of the photograph's pixels at the network's input size."""
     url: str = ""
 
 
@@ -59,7 +59,7 @@ class SeenPhotographs:
 
 
 class SeePhotographs(Stage[Photographs, SeenPhotographs]):
-    """Passes photographs through a model's backbone, and through the model itself if it has learned something."""
+    """The stage that passes photographs through a model's backbone, and takes its masks too if the model is trained."""
 
     has_network = is_shared = True
 
@@ -67,7 +67,7 @@ class SeePhotographs(Stage[Photographs, SeenPhotographs]):
         self._config, self._model, self._has_learned = job.config, model, has_learned
 
     def load(self, device: str, num_threads: int) -> None:
-        """Loads the model; pseudo-labels come from its first pass."""
+        """Loads the model without mask refinement, so that pseudo-labels come from its first pass."""
         set_up_torch(num_threads, device)
         self._finder = ObjectFinder(
             segmenter=self._model.segmenter(device),
@@ -78,9 +78,9 @@ class SeePhotographs(Stage[Photographs, SeenPhotographs]):
         )
 
     def work(self, unit: Photographs) -> Iterator[SeenPhotographs]:
-        """Features and pseudo-labels of the readable photographs; `gwm segment` reports the others."""
+        """Yields the features and pseudo-labels of a batch's readable photographs. `gwm segment` reports the others."""
         files = FrameList(kind="files", urls=tuple(unit.urls))
-        # As `gwm segment` prepares them by default, so that it recognises their cached logits.
+        # Images are prepared as `gwm segment` does by default, so that it recognises their cached logits.
         downscaler = Downscaler.of(self._finder.inputs, RefineConfig())
         resize = partial(self._finder.resize, still=True)
         loaded = load_stills(files, self._config.decode, downscaler, torch.get_num_threads())

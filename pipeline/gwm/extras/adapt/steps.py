@@ -1,11 +1,11 @@
-"""Learning as a list of steps, each from a model to a model.
+"""Runs the training steps of `gwm adapt`, each of which takes a model and returns one.
 
-Videos teach by their motion, as in gwm train. Photographs teach by what they have in common: they train a linear
-probe, which finds the object in still images and leaves videos to the head. Where both are given, videos come first,
-and their segmenter makes the photographs' pseudo-labels. Last, the model is fitted to `examples`, if there are any.
-Examples with boxes teach the instance head of the given or the built-in model, and nothing else is learned.
+Videos train the head by their motion, as in `gwm train`. Photographs train a linear probe by what they have in common.
+The probe finds the object in still images and leaves videos to the head. If both are given, videos come first, and
+their segmenter makes the photographs' pseudo-labels. Last, the model is fitted to `examples`, if there are any.
+Examples with boxes train the instance head of the given or the built-in model, and nothing else is trained.
 
-A part of the model that did not become better, by a measure without labels, is taken from the model that was given.
+If a part of the model does not improve by a label-free metric, that part of the given model is kept.
 """
 
 import time
@@ -37,14 +37,14 @@ HEAD_LOST = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Learned:
-    """What one step gives to the next."""
+    """The result of a training step, which is passed to the next step."""
 
     model: Model | None
-    """None before the first step, unless one was given."""
+    """The current model. It is None before the first step, unless a model was given."""
     measured: Mapping[str, Measured] = field(default_factory=dict)
-    """What tells the models before and after each step apart, for summary and report."""
+    """The label-free metrics before and after each step, by name, for the summary and the report."""
     logits: CachedLogits = field(default_factory=dict)
-    """This model's logits of the photographs that it has learned from, if they are known."""
+    """This model's logits for the photographs that it was trained on, if they are known."""
 
     @property
     def segmenter(self) -> Segmenter:
@@ -56,7 +56,7 @@ Step = Callable[[Run, LearningPlan, Learned], Learned]
 
 
 def steps_of(plan: LearningPlan) -> list[Step]:
-    """The steps for which a plan has inputs, in their order."""
+    """Returns the training steps for which a plan has inputs, in the order in which they run."""
     if plan.only_fits_examples:
         return [forget_examples, from_examples]
     steps = ((from_motion, plan.videos), (from_photographs, plan.photographs), (from_examples, plan.examples))
@@ -66,9 +66,12 @@ def steps_of(plan: LearningPlan) -> list[Step]:
 def learn(
     run: Run, plan: LearningPlan, steps: Sequence[Step] | None = None
 ) -> tuple[Learned, dict[str, Any]]:
-    """Takes these steps, or those of the plan; writes and returns the model, with its report and its summary."""
+    """Runs the given steps, or else the plan's, and writes the model, its report and its summary.
+
+    Returns the last step's result with the written model, and the summary.
+    """
     if steps is None and not plan.only_fits_examples:
-        ownership.delete_file(plan.job.output.url, FALLBACK_MARK)  # of a run that was killed
+        ownership.delete_file(plan.job.output.url, FALLBACK_MARK)  # a killed run may have left it
         inform(f"gwm: {forecast(plan.job.config, len(plan.photographs), len(plan.videos))}")
     began, job = time.monotonic(), plan.job.begin()
     if plan.listing and not job.output.record.listing:
@@ -123,7 +126,7 @@ def from_photographs(run: Run, plan: LearningPlan, before: Learned) -> Learned:
 
 
 def forget_examples(_run: Run, _plan: LearningPlan, before: Learned) -> Learned:
-    """Goes back to the model as it was before it saw any label; without one, takes the built-in model."""
+    """Returns the model as it was before it was fitted to labels, or the built-in model if none was given."""
     return Learned(
         model=Model.of(without_examples(before.model) if before.model else builtin_segmenter(), "", "")
     )

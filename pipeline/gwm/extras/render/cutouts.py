@@ -1,6 +1,6 @@
-"""The cut-out of a photograph with all that its file had: depth, transparency, profile, resolution and copyright.
+"""Cuts the object out of a photograph, and keeps its bit depth, transparency, ICC profile, resolution and copyright.
 
-Nothing else of the file is copied, so no location either.
+The author is kept too. No other metadata is copied, so the location is not either.
 """
 
 import io
@@ -33,7 +33,10 @@ INCHES_PER_METRE = 1 / 0.0254
 
 
 def cut_out_pixels(original: Original, mask: Mask) -> Any:
-    """The object [H, W, 4], with 16 bits if the original has them. It is nowhere more opaque than the original."""
+    """Returns the masked object as RGBA [H, W, 4], in 16 bits if the original has them.
+
+    It is nowhere more opaque than the original.
+    """
     flat = original.on_background(original.pixels)
     found = cut_out(flat, mask)
     if original.alpha is not None:
@@ -54,7 +57,10 @@ def cut_out_pixels(original: Original, mask: Mask) -> Any:
 
 
 def finished(original: Original, mask: Mask, *, crop: bool = False, background: Image | None = None) -> Any:
-    """`cut_out_pixels`; with `crop` only as far as there is something to see, and before a background in sRGB."""
+    """Returns the pixels of a cut-out, cropped to its visible part if `crop`, and composited on `background` if given.
+
+    `background` is in sRGB, and is converted to the original's colour profile.
+    """
     found = cut_out_pixels(original, mask)
     left, top, width, height = cv2.boundingRect((found[..., 3] > 0).view(np.uint8)) if crop else (0, 0, 0, 0)
     found = found[top : top + height, left : left + width] if width else found
@@ -66,7 +72,10 @@ def finished(original: Original, mask: Mask, *, crop: bool = False, background: 
 
 
 def cutout_file(original: Original, mask: Mask, suffix: str = ".png", **options: Any) -> bytes:
-    """`finished` as PNG or WebP; UnitError if the format cannot hold it."""
+    """Returns a cut-out as the bytes of a PNG or WebP file. Raises UnitError if it is too large for WebP.
+
+    `options` are passed to `finished`.
+    """
     if suffix == ".png":
         return with_chunks(encode_cutout(finished(original, mask, **options), suffix), _png_chunks(original))
     picture, encoded = cutout_picture(original, mask, **options), io.BytesIO()
@@ -79,7 +88,10 @@ def cutout_file(original: Original, mask: Mask, suffix: str = ".png", **options:
 
 
 def cutout_picture(original: Original, mask: Mask, **options: Any) -> PIL.Image.Image:
-    """`finished` in Pillow, which has 8 bits; `save` writes its notes into every format that holds them."""
+    """Returns a cut-out as an 8-bit Pillow image, whose `save` writes the metadata into every format that holds it.
+
+    `options` are passed to `finished`.
+    """
     picture = PIL.Image.fromarray(finished(replace(original, deep=None), mask, **options))
     notes = {"icc_profile": original.profile, "dpi": original.dpi, "exif": _exif(original)}
     picture.info = {name: value for name, value in notes.items() if value}
@@ -119,7 +131,7 @@ def _png_chunks(original: Original) -> list[bytes]:
 
 
 def read_with_mask(mask: MaskRow, url: str, limits: DecodeLimits) -> tuple[Original, Mask]:
-    """A photograph and its mask; UnitError where the two do not fit."""
+    """Reads a photograph and decodes its mask. Raises UnitError if their sizes differ."""
     original = sandboxed(limits, read_original, url)
     height_px, width_px = original.pixels.shape[:2]
     if (height_px, width_px) != (mask.height_px, mask.width_px):
@@ -130,7 +142,10 @@ def read_with_mask(mask: MaskRow, url: str, limits: DecodeLimits) -> tuple[Origi
 def put_before(
     found: UInt[np.ndarray, "H W 4"], background: UInt8[np.ndarray, "h w 3"]
 ) -> UInt[np.ndarray, "H W 3"]:
-    """A cut-out before a picture, which is scaled to fill it and cut evenly on both sides; or before one colour."""
+    """Composites a cut-out on a background picture, which is scaled to fill the frame and cropped to its centre.
+
+    A background of one pixel gives a plain colour.
+    """
     height, width = found.shape[:2]
     scale = max(height / background.shape[0], width / background.shape[1])
     size = (
@@ -150,7 +165,7 @@ def put_before(
 
 
 def read_background(named: str, limits: DecodeLimits) -> UInt8[np.ndarray, "H W 3"]:
-    """A picture, or one pixel of a colour."""
+    """Returns the background that `named` gives: one pixel of a named colour, or the pixels of an image file."""
     try:
         return np.array([[ImageColor.getrgb(named)[:3]]], np.uint8)
     except ValueError:
@@ -163,12 +178,12 @@ def read_background(named: str, limits: DecodeLimits) -> UInt8[np.ndarray, "H W 
 
 
 def encode_cutout(found: UInt[np.ndarray, "H W C"], suffix: str) -> bytes:
-    """PNG or WebP bytes of a cut-out, with or without a background."""
+    """Encodes a cut-out, with or without a background, as PNG or WebP."""
     return encode_pixels(suffix, found, [cv2.IMWRITE_WEBP_QUALITY, 90] if suffix == ".webp" else [])
 
 
 def opaque_part(png: bytes) -> Bool[np.ndarray, "H W"]:
-    """Where a picture with transparency is mostly opaque; UnitError for any other file."""
+    """Returns the mask of the pixels that are more than half opaque. Raises UnitError unless the image has alpha."""
     pixels = cv2.imdecode(np.frombuffer(png, np.uint8), cv2.IMREAD_UNCHANGED) if png else None
     if pixels is None or pixels.ndim != 3 or pixels.shape[2] != 4:
         raise UnitError("A mask is sent as a PNG with transparency.")

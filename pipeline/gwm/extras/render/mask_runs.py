@@ -1,4 +1,4 @@
-"""A mask as runs of pixels: it is shrunk and divided without ever being drawn at its full size."""
+"""Downscales, splits and samples run-length encoded masks without decoding them at their full size."""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -15,10 +15,10 @@ DAMAGED = "one of its masks is damaged; gwm verify --repair removes the shard"
 
 
 class MaskRuns:
-    """The runs of COCO's format, which go down the columns."""
+    """A mask in COCO's run-length encoding, whose runs go down the columns."""
 
     def __init__(self, rle: bytes, height_px: int, width_px: int) -> None:
-        """UnitError if the runs do not cover this size."""
+        """Parses the run lengths. Raises UnitError if they are damaged or do not cover exactly this size."""
         try:
             counts = run_lengths(rle)
         except ValueError as error:
@@ -30,7 +30,7 @@ class MaskRuns:
         """Where each run of foreground starts and stops."""
 
     def shrunk(self, height_px: int, width_px: int) -> Mask:
-        """The mask at the centres of a coarser grid's cells."""
+        """Returns the mask downscaled to this size, by sampling it at the centre of each cell of the coarser grid."""
         rows, columns = _centres(height_px, self._size[0]), _centres(width_px, self._size[1])
         x, y = np.divmod(self._edges, self._size[0])
         edges = np.searchsorted(columns, x) * height_px + np.searchsorted(rows, y) * np.isin(x, columns)
@@ -39,7 +39,10 @@ class MaskRuns:
         return np.asarray(cv2.transpose(turned).view(np.bool_))
 
     def divided(self, labels: Labels) -> list[bytes]:
-        """The run lengths of each label from 1, given on the grid of `shrunk`; labels reach two cells further."""
+        """Splits the mask by a map of labels, and returns the run-length encoding of each label's part, from label 1.
+
+        The labels are on the grid of `shrunk`. They are first grown by two cells into unlabelled cells.
+        """
         (height, width), (starts, stops) = self._size, self._edges.reshape(-1, 2).T
         grown = labels.astype(np.float32)
         for _ in range(2):
@@ -60,18 +63,18 @@ class MaskRuns:
 
 
 class SampledPixels(NamedTuple):
-    """Some pixels of several masks."""
+    """The coordinates of a sample of the pixels of several masks."""
 
     x: np.ndarray
     y: np.ndarray
     owners: np.ndarray
     """The index of each pixel's mask."""
     areas: np.ndarray
-    """The number of all pixels of each mask."""
+    """The area of each whole mask, in pixels."""
 
 
 def sample_pixels(rles: Sequence[bytes], height_px: int, width_px: int, count: int) -> SampledPixels:
-    """Returns up to `count` evenly spread pixels of each of an image's masks. UnitError if one is damaged."""
+    """Returns up to `count` evenly spread pixels of each of an image's masks. Raises UnitError if one is damaged."""
     try:
         runs = run_lengths_of_each(rles)
     except ValueError as error:
@@ -94,5 +97,5 @@ def sample_pixels(rles: Sequence[bytes], height_px: int, width_px: int, count: i
 
 
 def _centres(count: int, other: int) -> np.ndarray:
-    """For each of so many cells, the one of `other` cells that has its centre."""
+    """Returns, for each of `count` cells along an axis, the index of the one of `other` cells that holds its centre."""
     return (2 * np.arange(count) + 1) * other // (2 * count)

@@ -1,4 +1,4 @@
-"""Overlays: when gwm segment has made all masks, each video is written again with its masks drawn over it."""
+"""Writes a copy of each video with its masks drawn over it, an overlay, after `gwm segment` has made all masks."""
 
 from collections import Counter
 from collections.abc import Iterable
@@ -25,18 +25,20 @@ from gwm.resume.to_do import JobInputs
 from gwm.resume.videos import videos_of
 
 MAX_FRAMES = 2 * 60 * 60 * 25
-"""Overlays of more frames, about two hours, are drawn only where somebody asks for them: they take gigabytes."""
+"""Overlays of more frames in total, about two hours, are drawn only on request, because they take gigabytes."""
 
 
 def write_overlays(
     run: JobRun, inputs: JobInputs, *, is_asked: bool, cut_out: bool = False
 ) -> dict[str, Any]:
-    """Writes the overlays that are not there yet; returns how many were `written`, `skipped` and have `failed`.
+    """Writes the missing overlays, and returns how many were `written`, were `skipped` and have `failed`.
 
-    `quarantined` counts those failed ones that the job has counted as failures already.
-    `look_at` says where they are. A failure has no other consequence than the `reason` of one of them; a rerun tries
-    again. Unless `is_asked` for them, they are small, and those of many hours of video are not drawn. With `cut_out`,
-    it writes videos with the object cut out.
+    In the result, `quarantined` counts the failed ones that the job has already counted as failures, `look_at` is the
+    path of the overlay or of their folder, and `reason` explains the first failure. A failure has no other consequence,
+    and a rerun tries again.
+
+    Unless `is_asked` says that the user asked for overlays, they are small, and none is drawn if they have more than
+    MAX_FRAMES frames in total. With `cut_out`, it writes videos of the object on a transparent background instead.
     """
     job, url_of = run.job, cutout_url if cut_out else overlay_url
     videos: dict[str, Source] = {}  # by the URLs of their overlays
@@ -78,7 +80,7 @@ def write_overlays(
         run.totals.seconds.update(overlay.seconds)
         reasons += [f"{overlay.source}: {overlay.reason}"] if overlay.reason else []
     SideFiles(job.output).remove_parts(source.name for source in videos.values())
-    del outcomes["drawing"]  # these only tell how far an overlay is
+    del outcomes["drawing"]  # this status only reports progress
     folder = storage.join(job.output.url, CUTOUTS) if cut_out else job.output.url
     look_at = next(iter(videos)) if len(videos) == 1 else folder
     return {
@@ -89,7 +91,7 @@ def write_overlays(
 
 
 def _draw_parts(run: JobRun, videos: list[Source], side_files: SideFiles, *, is_small: bool) -> None:
-    """Lets all workers, or all cores, draw the videos that lack more parts than one of them would take."""
+    """Draws overlay parts on all workers or cores, for videos that lack more parts than one worker takes at once."""
     shards = Counter(entry.source for entry in run.job.output.table())
     few = RUN_FRAMES // run.job.config.chunk_images
     if long := [each for each in videos if shards[each.name] - len(side_files.parts_of(each.name)) > few]:
@@ -101,7 +103,7 @@ def _draw_parts(run: JobRun, videos: list[Source], side_files: SideFiles, *, is_
 
 
 def _drawn(run: JobRun, videos: list[Source], stage: WriteOverlay, total: int) -> Iterable[Overlay]:
-    """How far the overlays are, and what became of each."""
+    """Runs the overlay stage on the videos with a progress bar, and yields its progress reports and outcomes."""
     if videos:
         with Progress("overlays", unit="frames", total=total) as progress:
             for overlay in run.executor.run([stage], videos):

@@ -1,4 +1,4 @@
-"""Writes videos for people: H.264 in an mp4 file that browsers play, and videos with a transparent background."""
+"""Writes videos for viewing: H.264 in an mp4 file that browsers play, and videos with a transparent background."""
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -22,18 +22,18 @@ from gwm.media.video import open_video
 from gwm_model.images import Image
 
 MAX_SIDE_PX = 4096
-"""Longest side of H.264 that players take."""
+"""The longest side of an H.264 video that players accept."""
 SMALL_SIDE_PX = 640
 TICKS_PER_S = 90_000
-"""Clock of the video, exact for the usual frame rates, including 30000/1001."""
+"""The rate of the video's clock, which is exact for the usual frame rates, including 30000/1001."""
 BT709 = 1
-"""The number in H.264 for this standard's colour primaries, transfer function and matrix."""
+"""The H.264 code for the colour primaries, transfer function and matrix of BT.709."""
 LONGEST_PAUSE_S = 6 * 60 * 60
 """An mp4 file cannot show a frame for much longer, so a longer pause is left out."""
 MOST_TICKS = 2**31 - 2**24
-"""The same for a clock that ticks faster than TICKS_PER_S."""
+"""The longest pause in ticks, which is the tighter limit if the clock is faster than TICKS_PER_S."""
 MAX_FPS = 1000
-"""A higher rate is not taken over: its clock would overflow. The frames keep their times all the same."""
+"""A higher frame rate is not copied to the output, whose clock would overflow. The frames still keep their times."""
 X264 = {
     "preset": "veryfast",
     "x264-params": "me=dia:partitions=i8x8,i4x4",  # a fifth faster, and 5 % larger at the same PSNR
@@ -42,27 +42,28 @@ X264 = {
     "bf": "0",
     "mbtree": "0",
 }
-"""Fast rather than small, with a keyframe every 64 frames, to which players can jump.
+"""The x264 options, which favour speed over size and put a keyframe every 64 frames, to which players can seek.
 
 With B-frames, an mp4 file states a wrong length if its frame rate varies. With mbtree, equal frames sometimes give
-other bytes, even with one thread."""
+different bytes, even with one thread.
+"""
 MP4 = {"movflags": "faststart", "fflags": "+bitexact"}
-"""The index comes first, so that a video plays while it loads. The file names no library's version."""
+"""The mp4 options: the index comes first, so that a video plays while it loads, and no library version is written."""
 
 
 @dataclass(frozen=True, slots=True)
 class Encoding:
-    """How a video is written."""
+    """The container, codec, pixel format and encoder options with which a video is written."""
 
     container: str
     codec: str
     pixels: str
-    """FFmpeg's name of their format."""
+    """FFmpeg's name of the pixel format."""
     options: Mapping[str, str]
     threads: int = 0
 
 
-# With more threads, equal frames sometimes give other bytes.
+# With more threads, equal frames sometimes give different bytes.
 H264 = Encoding("mp4", "libx264", "yuv420p", X264, threads=1)
 TRANSPARENT = {
     ".mov": Encoding("mov", "prores_ks", "yuva444p10le", {"profile": "4444", "vendor": "apl0"}),
@@ -70,35 +71,41 @@ TRANSPARENT = {
         "webm", "libvpx-vp9", "yuva420p", {"crf": "24", "b": "0", "auto-alt-ref": "0", "cpu-used": "4"}
     ),
 }
-"""ProRes 4444, which video editors want, and VP9, which browsers play."""
+"""The encodings with transparency, by file suffix: ProRes 4444 for video editors, and VP9 for browsers."""
 BT2020_TO_BT709 = np.array(
     [[1.6605, -0.5876, -0.0728], [-0.1246, 1.1329, -0.0083], [-0.0182, -0.1006, 1.1187]], np.float32
 )
-"""Colours of HDR as those of standard video, both linear (ITU-R BT.2087)."""
+"""The matrix that converts linear HDR colours to linear colours of standard video (ITU-R BT.2087)."""
 SOUNDS = frozenset({"aac", "mp3", "opus", "flac"})
-"""What browsers play in an mp4 file."""
+"""The audio codecs that browsers play in an mp4 file."""
 COPIED = {"mp4": SOUNDS, "mov": {"aac", "alac", "mp3", "pcm_s16le", "pcm_s24le"}, "webm": {"opus", "vorbis"}}
-"""By container. Any other sound is encoded anew, as AAC, or as Opus in WebM."""
+"""The audio codecs that are copied unchanged, by container. Any other is re-encoded as AAC, or as Opus in WebM."""
 SAMPLES_PER_S = 48_000
 
 
 def video_size(height_px: int, width_px: int, side_px: float = MAX_SIDE_PX) -> tuple[int, int]:
-    """Height and width of H.264 for frames of this size; both are even, as codecs halve the size of colours."""
+    """Returns the height and width at which frames of this size are encoded as H.264, at most about `side_px`.
+
+    Both are even, because the codec stores colours at half the resolution.
+    """
     scale = min(1.0, side_px / max(height_px, width_px))
     return max(2, 2 * round(height_px * scale / 2)), max(2, 2 * round(width_px * scale / 2))
 
 
 def small_size(height_px: int, width_px: int) -> tuple[int, int]:
-    """The size of the default overlay. Students learn from frames of this size too, so one decoding serves both."""
+    """Returns the height and width of the default, small overlay for frames of this size.
+
+    Student models learn from frames of this size too, so one decoding serves both.
+    """
     return video_size(height_px, width_px, SMALL_SIDE_PX)
 
 
 class VideoWriter:
-    """Writes frames of one size, RGB or RGBA, with their ascending presentation times, seconds, into a file.
+    """Writes RGB or RGBA frames of one size into a video file, at ascending presentation times in seconds.
 
-    The video begins with the first frame, and shows the last as long as the one before it. Each frame is encoded at
-    once, so that memory does not grow with the video. Equal frames give equal bytes. After an error inside `with`, the
-    file is no video.
+    The video begins with the first frame, and shows the last as long as the one before it. Each frame is encoded
+    immediately, so that memory does not grow with the video. Equal frames give equal bytes. After an error inside
+    `with`, the file is not a valid video.
     """
 
     def __init__(
@@ -110,7 +117,10 @@ class VideoWriter:
         encoding: Encoding = H264,
         rate: Fraction | None = None,
     ) -> None:
-        """`rate` is what the file states. UnitError if the codec cannot hold such frames."""
+        """Opens the file and its encoder. Raises UnitError if the codec cannot hold frames of this size.
+
+        `rate` is the frame rate that the file will state.
+        """
         stated = Fraction(rate or 0).limit_denominator(1001)  # 0 also where frames lie hours apart
         self._has_rate = 0 < stated <= MAX_FPS
         rate = stated if self._has_rate else Fraction(FPS)
@@ -141,7 +151,7 @@ class VideoWriter:
         self._tick, self._usual = -1, round(self._ticks_per_s / rate)
         self._shown_for = self._usual
         self._last: Any = None
-        """The latest packet: the next one tells how long it lasts."""
+        """The latest packet, which is held back until the next one tells how long it lasts."""
         self.num_frames = 0
 
     def __enter__(self) -> Self:
@@ -164,7 +174,7 @@ class VideoWriter:
         self._mux(self._stream.encode(frame))
 
     def add_encoded(self, time_s: float, encoded: bytes, *, is_keyframe: bool) -> None:
-        """Writes the next frame as a `PartEncoder` of the same size and look has encoded it."""
+        """Writes the next frame from a packet that a `PartEncoder` of the same size and `Look` has encoded."""
         packet: Any = Packet(encoded)
         packet.stream, packet.time_base = self._stream, Fraction(1, self._ticks_per_s)
         packet.pts = packet.dts = self._next_tick(time_s)
@@ -201,7 +211,7 @@ class PartEncoder(VideoWriter):
     def __init__(self, height_px: int, width_px: int, look: Look) -> None:
         super().__init__(BytesIO(), height_px, width_px, look.pixel_aspect, H264, look.rate)
         self.packets: list[tuple[bytes, bool]] = []
-        """Each frame, and whether it is a keyframe; complete after `with`."""
+        """Each frame's packet, and whether it is a keyframe. The list is complete after the `with` block."""
 
     def _mux(self, packets: Iterable[Any]) -> None:
         self.packets += [(bytes(each), each.is_keyframe) for each in packets if each is not None]
@@ -209,7 +219,10 @@ class PartEncoder(VideoWriter):
 
 @contextmanager
 def encoding_errors() -> Iterator[None]:
-    """Makes a UnitError of what FFmpeg refuses to write; a full disk or a lack of memory is not the video's fault."""
+    """Turns FFmpeg's errors in writing a video into UnitError.
+
+    OSError and MemoryError pass through, because a full disk or a lack of memory is not the video's fault.
+    """
     try:
         yield
     except (OSError, MemoryError):
@@ -234,9 +247,9 @@ def _frame(image: Image, pixels: str) -> av.VideoFrame:
 
 
 class StandardRange:
-    """Gives HDR pictures the brightness and colours that players give them on a standard screen; others stay.
+    """Converts HDR pictures to the brightness and colours that players show on a standard screen.
 
-    FFmpeg's own conversion takes seconds before the first picture.
+    Other pictures are unchanged. FFmpeg's own conversion takes seconds before the first picture.
     """
 
     def __init__(self, look: Look) -> None:
@@ -252,10 +265,10 @@ class StandardRange:
             )
             light, white = light**1.2, 0.265**1.2
         self._light = (light / white).astype(np.float32)
-        """Of each value in the picture; white, as of paper, is 1 (ITU-R BT.2408)."""
+        """The linear light of each 8-bit value, where reference white, as of paper, is 1 (ITU-R BT.2408)."""
 
     def __call__(self, image: Image) -> Image:
-        """The picture [H, W, 3]; a fourth channel stays."""
+        """Returns a picture [H, W, 3] in standard dynamic range. A fourth channel is kept unchanged."""
         if self._transfer not in (ColorTrc.SMPTE2084, ColorTrc.ARIB_STD_B67):
             return image
         light = np.clip(cv2.transform(cv2.LUT(image[..., :3], self._light), BT2020_TO_BT709), 0, 1)
@@ -263,9 +276,9 @@ class StandardRange:
 
 
 def copy_sound(video: str, began_s: float, silent: str, path: str, container: str = "mp4") -> bool:
-    """Writes a video again with the sound that its video has from `began_s` on; returns whether there is any.
+    """Writes the video `silent` to `path` with the sound of `video` from `began_s` on, and returns whether it has any.
 
-    UnitError if that cannot be read.
+    Without sound, nothing is written. Raises UnitError if the sound cannot be read.
     """
     with open_video(video) as (given, pictures), av.open(silent) as drawn:
         sounds = [each for each in given.streams.audio if each.codec_context is not None]
@@ -301,16 +314,17 @@ def copy_sound(video: str, began_s: float, silent: str, path: str, container: st
 
 
 def _encoded_anew(packet: "Packet[Any]", encoder: Any) -> list[Any]:
-    """A damaged packet is left out."""
+    """Re-encodes an audio packet and returns the new packets. A damaged packet gives none."""
     with suppress(av.error.InvalidDataError):
         return [made for frame in packet.decode() for made in encoder.encode(frame)]
     return []
 
 
 def _packets(packets: "Iterator[Packet[Any]]", began_s: float) -> "Iterator[tuple[float, Packet[Any]]]":
-    """The packets by time, counted from `began_s`; those that end before it are left out.
+    """Yields each packet with its time in seconds from `began_s`, and shifts its time stamps to match.
 
-    As in the pictures, a track goes on where its clock begins again or jumps by hours.
+    Packets that end before `began_s` are left out. As with the video frames, a track continues without a gap where its
+    clock restarts or jumps by hours.
     """
     shifts: dict[int, int] = {}
     latest: dict[int, tuple[int, int]] = {}  # by track: the time stamp and the duration of a packet

@@ -1,7 +1,8 @@
-"""The overlay of a video: the same video, as players show it, with its masks drawn over it, or its object cut out.
+"""Renders a video's overlay: the video as players show it, with its masks drawn over it or its object cut out.
 
-An overlay is encoded in parts, one for each shard, which are then joined. A route may draw them while it makes the
-masks. Any other part takes a second decoding: tracks come later, and full-sized frames are too large to pass on.
+An overlay is encoded in parts, one for each shard, which are then joined. A segmentation route may draw the parts while
+it makes the masks. Any other part needs a second decoding of the video, because tracks are computed later and
+full-sized frames are too large to pass between stages.
 """
 
 import math
@@ -65,33 +66,33 @@ from gwm_model.originals import Original
 Made = TypeVar("Made")
 
 FRAME_HEADER = struct.Struct("<q?I")
-"""A frame's number, whether it is a keyframe, and its bytes."""
+"""The header of each frame in a part: its index, whether it is a keyframe, and its length in bytes."""
 FRAMES_AT_ONCE = 32
-"""While parts are joined, progress is told after so many frames."""
+"""While parts are joined, progress is reported each time this many frames are written."""
 PIXELS_AT_ONCE = 2**24
-"""Of all decoded frames that are held at a time."""
+"""The limit on the pixels in one batch of decoded frames."""
 NUM_COLOURS = 255
 NO_TRACK_COLOUR = 255
 """The palette's off-white, in which PASCAL VOC shows pixels without a label."""
 OUTLINE_SHARE = 1 / 360
-"""Of the picture's shorter side."""
+"""The width of an outline, as a fraction of the picture's shorter side."""
 
 
 @dataclass(slots=True, kw_only=True)
 class Overlay(Timed):
-    """How far the overlay of a video is, or what became of it."""
+    """A progress report on a video's overlay, or its final outcome."""
 
     source: str
     status: Literal["drawing", "written", "skipped", "failed"]
     num_frames: int = 0
-    """Frames drawn since the last of these."""
+    """The number of frames that were drawn since the previous report."""
     reason: str = ""
     losses: Sequence[str] = ()
-    """As in `VideoRenderer`."""
+    """Messages that say what the rendered video lacks compared with its source, from `VideoRenderer.losses`."""
 
 
 IN_QUARANTINE = "it is in quarantine"
-"""The reason of a failed overlay whose video has failed before."""
+"""The reason that is given for a failed overlay if its video is already in quarantine."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,12 +103,15 @@ class Part:
     unit: str
     frames: FrameList
     first_frame: int
-    """The number of the first of `frames`."""
+    """The index in the video of the first of `frames`."""
     size_px: tuple[int, int]
     look: Look
 
     def drawn(self, output: Dataset, limits: DecodeLimits, *, keeps: bool = False) -> bytes:
-        """Its `encode_part`: read from the output, or else drawn, and written there if it `keeps` it."""
+        """Returns the part as `encode_part` encodes it: read from the output if it is there, or else newly drawn.
+
+        With `keeps`, a newly drawn part is also written into the output.
+        """
         rows = mask_rows(output.read_shard(self.unit))
         if storage.exists(url := part_url(output, self.video, self.unit, rows, self.size_px)):
             return storage.read_bytes(url)
@@ -124,7 +128,7 @@ class Part:
 def part_url(
     output: Dataset, video: str, unit: str, rows: Sequence[MaskRow], size_px: tuple[int, int]
 ) -> str:
-    """Where a part waits to be joined; other masks, objects or sizes have another one."""
+    """Returns the path at which a part is stored until it is joined. It changes with the masks, objects and size."""
     shown = [_drawn_values(row) for row in rows]
     return side_url(
         output, OVERLAYS, video, f"-{unit}-{zlib.crc32(repr((shown, size_px)).encode()):08x}.part"
@@ -132,7 +136,7 @@ def part_url(
 
 
 def _drawn_values(row: MaskRow) -> tuple[object, ...]:
-    """Returns all that `draw_mask` shows of a row."""
+    """Returns the values of a mask row that affect what `draw_mask` draws."""
     if not row.has_object_ids:
         return row.mask_rle, None, None
     objects = row.objects
@@ -145,14 +149,14 @@ def _drawn_values(row: MaskRow) -> tuple[object, ...]:
 
 
 def small_mark(output: Dataset, video: Source) -> str:
-    """The file that says that a video's overlay is smaller than the video."""
+    """Returns the path of the marker file which says that a video's overlay is smaller than the video."""
     return side_url(output, OVERLAYS, video.name, "-small")
 
 
 def encode_part(
     frames: Iterable[Image], rows: Sequence[MaskRow], look: Look, classes: Sequence[Category] = ()
 ) -> bytes:
-    """Frames [h, w, 3] with their masks drawn over them: for each, a FRAME_HEADER and its packet."""
+    """Draws masks over frames [h, w, 3], and encodes them as H.264: a FRAME_HEADER and a packet for each frame."""
     others, shown = iter(frames), StandardRange(look)
     if (first := next(others, None)) is None:
         return b""
@@ -174,9 +178,12 @@ class _OverlayStage(Stage[Source, Made]):
         return (small_size if self._is_small else video_size)(index.height_px, index.width_px)
 
     def _done_units(self, source: Source) -> tuple[VideoIndex, dict[str, range]]:
-        """The video's index, and the frames that each of its shards spans."""
+        """Returns a video's index, and the range of frames that each of its finished shards spans.
+
+        Raises UnitError if the video is in quarantine, and NothingToDoError if none of its frames is selected.
+        """
         video = input_unit([with_size(source)], self._fingerprint)
-        if self._output.is_quarantined(video):  # not looked at again: it may have taken its time to fail
+        if self._output.is_quarantined(video):  # not read again: it may have taken long to fail
             raise UnitError(IN_QUARANTINE)
         index = index_of(self._job, source)
         num_frames = len(kept := index.selected(self._config.decode))
@@ -197,12 +204,15 @@ class _OverlayStage(Stage[Source, Made]):
 
 
 class PlanParts(_OverlayStage[tuple[Part, ...]]):
-    """Shares out the parts of an overlay, in runs. What is wrong with the video is said when they are joined."""
+    """The stage that groups an overlay's parts into runs of consecutive parts, for workers to draw.
+
+    Errors in a video are ignored here, and reported when its parts are joined.
+    """
 
     placed_as = "plan_chunks"
 
     def work(self, unit: Source) -> Iterator[tuple[Part, ...]]:
-        """Those of one video."""
+        """Yields the parts of one video's overlay, in runs of consecutive parts."""
         with suppress(UnitError):
             index, units = self._done_units(unit)
             frames, size_px = all_frames(unit, index), self._size_px(index)
@@ -215,7 +225,7 @@ class PlanParts(_OverlayStage[tuple[Part, ...]]):
 
 
 class DrawParts(Stage[tuple[Part, ...], Overlay]):
-    """Writes the missing parts of a run."""
+    """The stage that draws and writes the missing parts in a run of consecutive overlay parts."""
 
     placed_as, is_shared = "write_overlay", True
 
@@ -223,7 +233,7 @@ class DrawParts(Stage[tuple[Part, ...], Overlay]):
         self._output, self._limits = job.output, job.config.decode
 
     def work(self, unit: tuple[Part, ...]) -> Iterator[Overlay]:
-        """Something for each."""
+        """Draws and writes each part that is missing, and yields a progress report for every part."""
         with suppress(UnitError), closing_video(self._limits):
             for part in unit:
                 part.drawn(self._output, self._limits, keeps=True)
@@ -231,15 +241,18 @@ class DrawParts(Stage[tuple[Part, ...], Overlay]):
 
 
 class WriteOverlay(_OverlayStage[Overlay]):
-    """Writes a video again with its masks drawn over it, unless that is there already.
+    """The stage that writes a copy of a video with its masks drawn over it, unless that copy exists.
 
-    It has the frames that have a mask, at their own times; the others are left out.
+    The copy has the frames that have a mask, at their original times. The others are left out.
     """
 
     is_shared = True
 
     def work(self, unit: Source) -> Iterator[Overlay]:
-        """Something for every few frames, as a long video takes its time, and the outcome last."""
+        """Writes a video's overlay, and yields a progress report every few frames and the outcome last.
+
+        Progress is reported because a long video takes a long time.
+        """
         url = (cutout_url if self._cuts_out else overlay_url)(unit, self._output)
         if storage.exists(url):
             yield Overlay(source=unit.name, status="skipped")
@@ -257,7 +270,7 @@ class WriteOverlay(_OverlayStage[Overlay]):
         yield Overlay(source=unit.name, status="written", losses=losses)
 
     def _write(self, source: Source, url: str, losses: list[str]) -> Iterator[int]:
-        """Writes the overlay in one piece; yields the number of frames of each run."""
+        """Writes the overlay or cut-out video as one file, and yields the number of frames in each written batch."""
         index, units = self._done_units(source)
         size_px, limits = self._size_px(index), self._config.decode
         with ownership.open_file(self._output.url, storage.relative(url, self._output.url)) as file:
@@ -276,7 +289,7 @@ class WriteOverlay(_OverlayStage[Overlay]):
 
 
 class VideoRenderer:
-    """A video, written again with something drawn of its masks, at its size and rate and with its sound."""
+    """Writes a copy of a video with its masks rendered, at the video's size and frame rate and with its sound."""
 
     def __init__(
         self, path: str, source: Source, index: VideoIndex, limits: DecodeLimits, encoding: Encoding = H264
@@ -288,15 +301,15 @@ class VideoRenderer:
         own = index.height_px, index.width_px
         self._size = video_size(*own) if encoding is H264 else own
         self.losses: list[str] = []
-        """What the rendered video lacks of its video, in words."""
+        """Messages that say what the rendered video lacks compared with its source."""
         if self._size != own:
             limit = f"H.264 has even sides of up to {MAX_SIDE_PX}"
             self.losses.append(f"{limit}, so its overlay video has {self._size[1]} x {self._size[0]} pixels")
 
     def write(self, masks: Iterable[list[MaskRow]], draw: Callable[[Image, MaskRow], Image]) -> Iterator[int]:
-        """Draws the frames of these masks, some at a time; yields their numbers. UnitError if there is none.
+        """Draws and writes the frames of these masks in batches, and yields the number of frames in each batch.
 
-        For a transparent video, `draw` gets frames with their opacity.
+        For a transparent video, `draw` gets frames with an alpha channel. Raises UnitError if no frame has a mask.
         """
 
         def add(frames: Sequence[tuple[float, Image]]) -> int:
@@ -304,7 +317,7 @@ class VideoRenderer:
                 writer.add(*frame)
             return len(frames)
 
-        # Encoding takes as long as decoding and drawing.
+        # Encoding takes as long as decoding and drawing, so it runs in a thread of its own.
         with self._writer() as writer, ThreadPoolExecutor(1) as encoder:
             added = encoder.submit(add, ())
             for frames in self._drawn(masks, draw):
@@ -313,7 +326,10 @@ class VideoRenderer:
             yield from filter(None, [added.result()])
 
     def join(self, parts: Iterable[bytes], size_px: tuple[int, int]) -> Iterator[int]:
-        """As `write`, from what `encode_part` has made at this size."""
+        """Writes the video from parts that `encode_part` has made at this size, and yields each batch's frame count.
+
+        Raises UnitError if the parts have no frame.
+        """
         self._size, self.losses = size_px, self.losses if size_px == self._size else []
         with self._writer() as writer:
             for part in map(BytesIO, parts):
@@ -345,7 +361,7 @@ class VideoRenderer:
     def _drawn(
         self, masks: Iterable[list[MaskRow]], draw: Callable[[Image, MaskRow], Image]
     ) -> Iterator[list[tuple[float, Image]]]:
-        """The frames that have a mask with their times, a few at a time."""
+        """Yields batches of the frames that have a mask, each as its time and the picture that `draw` makes of it."""
         shown, channels = StandardRange(self._index.look), 3 if self._encoding is H264 else 4
         at_once = max(1, PIXELS_AT_ONCE // math.prod(self._size))
         for some in masks:
@@ -374,9 +390,10 @@ class VideoRenderer:
 
 
 def draw_mask(image: Image, row: MaskRow, classes: Sequence[Category] = ()) -> Image:
-    """An image [H, W, 3] of any size with its mask drawn over it; separate objects in colours, if there are any.
+    """Returns an image [H, W, 3] of any size with its mask drawn over it.
 
-    The colours stand for tracks, or for the model's `classes`, which a legend then names.
+    Separate objects, if there are any, are drawn in colours. These stand for tracks, or for the model's `classes`,
+    which a legend then names.
     """
     height_px, width_px = image.shape[:2]
     image = np.ascontiguousarray(image)
@@ -406,14 +423,14 @@ def _numbered_at(
 
 
 def palette_index(record: ObjectRecord) -> int:
-    """Returns the place of an object's colour in `voc_palette`, whose first colour is for the background."""
+    """Returns the index of an object's colour in `voc_palette`, whose first colour is for the background."""
     if record.id is None or record.id == NO_TRACK:
         return NO_TRACK_COLOUR
     return (record.id - 1) % NUM_COLOURS + 1
 
 
 def cut_out_frame(image: Image, row: MaskRow) -> Image:
-    """The object of a frame of any size, RGB or RGBA, on a transparent background."""
+    """Returns the masked object of an RGB or RGBA frame of any size, on a transparent background."""
     found: Image = cut_out_pixels(Original.of(image), _mask_at(row, *image.shape[:2]) > 0.5)
     return found
 
