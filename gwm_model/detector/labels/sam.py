@@ -111,7 +111,7 @@ class ScoredMask(NamedTuple):
 
 
 class Agreement(NamedTuple):
-    """How the components of motion compare with SAM's objects, in shares of a crop's area."""
+    """How the components of motion compare with SAM's objects, in shares of a crop's area and in numbers of objects."""
 
     matching: float
     """The area of the components that each match one object."""
@@ -119,6 +119,10 @@ class Agreement(NamedTuple):
     """The area of those that match none, or hold several."""
     too_small: float
     """The area of those that are too small to be compared."""
+    objects: float = 0
+    """The number of SAM's objects."""
+    merged: float = 0
+    """The number of those that lie in one component with another."""
 
 
 def crop_around_motion(
@@ -291,19 +295,18 @@ def overlaps_of(regions: Labels, objects: Labels) -> Overlaps:
 def agreement(crop: Crop, objects: Labels) -> Agreement:
     """Compares each component of a crop's motion with SAM's objects."""
     components = split_components(crop.moving > 0.5, SAM_LABELS.min_compared_share)
-    overlaps = np.zeros((components.max() + 1, max(0, objects.max()) + 1))
-    np.add.at(overlaps, (components, objects.clip(0)), 1 / objects.size)
-    component_areas = overlaps.sum(1)[1:]
-    object_areas = overlaps.sum(0)[1:]
-    intersections = overlaps[1:, 1:]
-    ious = intersections / (component_areas[:, None] + object_areas - intersections)
-    is_group = (intersections > object_areas / 2).sum(1) > 1
-    is_too_small = (component_areas * objects.size < SAM_LABELS.min_comparable_px**2) & ~is_group
+    overlaps = overlaps_of(components, objects)
+    ious = overlaps.shared / (overlaps.regions[:, None] + overlaps.objects - overlaps.shared)
+    is_group = overlaps.members().sum(1) > 1
+    is_too_small = (overlaps.regions < SAM_LABELS.min_comparable_px**2) & ~is_group
     is_matched = ious.max(1, initial=0) > 0.5
+    areas = overlaps.regions / objects.size
     return Agreement(
-        matching=float(component_areas[is_matched & ~is_too_small].sum()),
-        differing=float(component_areas[~is_matched & ~is_too_small].sum()),
-        too_small=float(component_areas[is_too_small].sum()),
+        matching=float(areas[is_matched & ~is_too_small].sum()),
+        differing=float(areas[~is_matched & ~is_too_small].sum()),
+        too_small=float(areas[is_too_small].sum()),
+        objects=overlaps.num_objects(),
+        merged=overlaps.num_grouped(),
     )
 
 

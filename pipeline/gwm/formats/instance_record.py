@@ -33,6 +33,8 @@ class InstanceRecord:
     """Of the components that were compared with SAM 2's objects, the share by area that matches one; else None."""
     too_small: float = 0.0
     """The share of the moving area whose components are too small to be compared."""
+    merged_share: float | None = None
+    """The share of SAM 2's objects that lie in one component with another; None if none was compared."""
     scale: tuple[int, float, int] | None = None
     """The `Scale` at which the head learns SAM 2's labels."""
     ap50: float | None = None
@@ -43,12 +45,15 @@ class InstanceRecord:
     """The numbers of tiles that were tried on held-out frames, each with its AP50 there."""
 
     @staticmethod
-    def of_comparison(matching: float, differing: float, too_small: float) -> "InstanceRecord":
-        """Returns the record of labels from components, given the areas of the three kinds of them."""
+    def of_comparison(
+        matching: float, differing: float, too_small: float, objects: float = 0, merged: float = 0
+    ) -> "InstanceRecord":
+        """Returns the record of labels from components, given the fields of their `Agreement` with SAM's objects."""
         compared = matching + differing
         return InstanceRecord(
             agreement=round(matching / compared, SHARE_DECIMALS) if compared else None,
             too_small=round(too_small / (compared + too_small), SHARE_DECIMALS) if too_small else 0.0,
+            merged_share=round(merged / objects, SHARE_DECIMALS) if objects else None,
         )
 
     def summary(self) -> dict[str, Any]:
@@ -71,6 +76,10 @@ class InstanceRecord:
         if self.agreement is not None:
             sentences.append(
                 f"Of the compared components, {100 * self.agreement:.0f} % by area match one of SAM 2's objects."
+            )
+        if self.merged_share:
+            sentences.append(
+                f"{100 * self.merged_share:.0f} % of these objects share a component with another."
             )
         return " ".join(sentences)
 

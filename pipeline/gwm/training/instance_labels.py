@@ -5,6 +5,7 @@ stored frame by frame until the training has finished, so that a rerun goes on w
 """
 
 import json
+import math
 import zlib
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
@@ -50,12 +51,14 @@ class LabellingSettings:
     """The number of frames in a round of which SAM labels one crop each."""
     max_frame_side_px: int = 4 * QUICK_SIDE_PX
     """Larger frames are shrunk before they are cropped."""
+    max_merged_share: float = 0.33
+    """SAM's labels are used if more of its objects lie in one component with another. Near and far ones count alike."""
     max_differing_share: float = 0.33
-    """SAM's labels are used if they differ from the components in more of the moving area; else they gain little."""
+    """They are also used if they differ in more of the moving area, as where a component is only a part of an animal."""
     crops_per_comparison: int = 16
     """The two kinds of labels are compared in groups of this many crops."""
     decisive_z_score: float = 3.0
-    """The comparison ends early once the differing share is this many standard errors from its limit."""
+    """The comparison ends early once these shares are this many standard errors from their limits."""
     min_pasted_quantile: float = 0.4
     """SAM's objects with a score below this quantile are not pasted."""
 
@@ -100,8 +103,8 @@ def load_sam_for_labels(config: TrainConfig, *, may_use: bool) -> Sam | None:
 
 
 def prefers_sam(total: Agreement) -> bool:
-    """Returns whether SAM's objects differ from the components in so much of the moving area that they are better."""
-    return total.differing > LABELLING.max_differing_share * sum(total)
+    """Returns whether SAM's objects differ so much from the components that they are better labels."""
+    return any(share > limit for share, _, limit in _disagreements([total]))
 
 
 class InstanceLabeller:
@@ -285,15 +288,40 @@ class InstanceLabeller:
         return gathered(of_this_rank, self._share)
 
 
+class _Disagreement(NamedTuple):
+    """One way in which components fail, as measured on some crops."""
+
+    share: float
+    standard_error: float
+    limit: float
+
+    @staticmethod
+    def of(parts: np.ndarray, wholes: np.ndarray, limit: float) -> "_Disagreement":
+        """Estimates a share from its numerator and denominator in each crop."""
+        if not wholes.any():
+            return _Disagreement(0.0, math.inf, limit)
+        share = parts.sum() / wholes.sum()
+        return _Disagreement(share, float(np.linalg.norm(parts - share * wholes) / wholes.sum()), limit)
+
+
+def _disagreements(of_crops: Sequence[Agreement]) -> tuple[_Disagreement, _Disagreement]:
+    """Returns the share of SAM's objects that the components merge, and that of the area in which the two differ."""
+    matching, differing, too_small, objects, merged = np.array(of_crops, float).T
+    return (
+        _Disagreement.of(merged, objects, LABELLING.max_merged_share),
+        _Disagreement.of(differing, matching + differing + too_small, LABELLING.max_differing_share),
+    )
+
+
 def _is_decisive(agreements: Sequence[Agreement]) -> bool:
     """Returns whether more crops are unlikely to change what `prefers_sam` says of these."""
-    differing = np.array([of_crop.differing for of_crop in agreements])
-    moving = np.sum(agreements, axis=1)
-    if not moving.any():
-        return False
-    share = differing.sum() / moving.sum()
-    standard_error = np.linalg.norm(differing - share * moving) / moving.sum()
-    return bool(abs(share - LABELLING.max_differing_share) > LABELLING.decisive_z_score * standard_error)
+    above = []
+    below = []
+    for share, standard_error, limit in _disagreements(agreements):
+        margin = LABELLING.decisive_z_score * standard_error
+        above.append(share > limit + margin)
+        below.append(share < limit - margin)
+    return any(above) or all(below)
 
 
 def _crop_name(frame_id: int, crop: Crop) -> str:

@@ -36,9 +36,20 @@ def test_no_agreement_is_stated_for_components_that_are_too_small_to_compare() -
 def test_a_component_that_holds_several_objects_speaks_for_sam() -> None:
     objects = squares((0, 0, 20), (20, 0, 20), (40, 0, 20), (10, 60, 20), (80, 80, 10))
     compared = agreement(crop_of(objects), objects)
-    assert compared == pytest.approx((0.04, 0.12, 0.01))
+    assert compared == pytest.approx((0.04, 0.12, 0.01, 5, 3))
     assert prefers_sam(compared)
     assert InstanceRecord.of_comparison(*compared).agreement == 0.25
+
+
+@pytest.mark.parametrize(("step", "is_sam_better"), [(8, True), (12, False)], ids=["touching", "apart"])
+def test_a_few_near_objects_do_not_outweigh_many_far_ones(step: int, is_sam_better: bool) -> None:
+    objects = squares((0, 30, 60), *((step * number, 0, 8) for number in range(6)))
+    compared = agreement(crop_of(objects), objects)
+    assert compared.differing < compared.matching / 5
+    assert prefers_sam(compared) == is_sam_better
+    assert (
+        "86 % of these objects share" in InstanceRecord.of_comparison(*compared).choice()
+    ) == is_sam_better
 
 
 def test_background_that_looks_like_the_objects_is_left_out_of_the_loss() -> None:
