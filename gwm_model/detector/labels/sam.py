@@ -77,6 +77,9 @@ class SamLabelSettings:
     """SAM outlines nothing smaller better than motion does, so a smaller component is not compared with its masks."""
     min_compared_share: float = 5e-4
     """Components below this share of a crop are specks."""
+    min_part_cover: float = 0.7
+    min_whole_fill: float = 0.35
+    """A mask is the whole of some parts if it covers that much of each, and they fill this much of it."""
 
 
 SAM_LABELS = SamLabelSettings()
@@ -203,6 +206,20 @@ class CropLabeller:
             _draw(outlines, mask.logits, SAM_LABELS.resting_score_offset + mask.score if is_label else None)
         return _without_parts(outlines)
 
+    def are_parts_of_one(self, masks: Sequence[Bool[np.ndarray, "h w"]]) -> bool:
+        """Whether a click into one of these objects also gets a mask of them all, as for a jacket and its trousers."""
+        union = np.any(masks, 0)
+        height, width = union.shape
+        clicks = np.array([_deepest_pixel(mask) for mask in masks]) / (width, height)
+        offered = (
+            cv2.resize(each, (width, height)) > 0 for logits, _ in self._prompt(clicks) for each in logits
+        )
+        return any(
+            min(whole[mask].mean() for mask in masks) > SAM_LABELS.min_part_cover
+            and union[whole].mean() > SAM_LABELS.min_whole_fill
+            for whole in offered
+        )
+
     def _prompt(self, prompts: np.ndarray) -> Iterator[Offers]:
         """Yields SAM's three masks for each click or box."""
         if not self._embedding:
@@ -279,10 +296,9 @@ class Overlaps(NamedTuple):
         """Counts SAM's objects."""
         return int(np.count_nonzero(self.objects))
 
-    def num_grouped(self) -> int:
-        """Counts the objects that lie in one region with another."""
-        num_members = self.members().sum(1)
-        return int(num_members[num_members > 1].sum())
+    def groups(self) -> list[np.ndarray]:
+        """Returns the numbers of the objects in each region that holds several."""
+        return [1 + np.flatnonzero(is_member) for is_member in self.members() if is_member.sum() > 1]
 
 
 def overlaps_of(regions: Labels, objects: Labels) -> Overlaps:
@@ -306,12 +322,19 @@ def agreement(crop: Crop, objects: Labels) -> Agreement:
         differing=float(areas[~is_matched & ~is_too_small].sum()),
         too_small=float(areas[is_too_small].sum()),
         objects=overlaps.num_objects(),
-        merged=overlaps.num_grouped(),
+        merged=sum(map(len, overlaps.groups())),
     )
 
 
 def _best_first(masks: Sequence[ScoredMask]) -> list[ScoredMask]:
     return sorted(masks, key=lambda mask: -mask.score)
+
+
+def _deepest_pixel(mask: Bool[np.ndarray, "h w"]) -> tuple[int, int]:
+    """Returns x and y of the pixel that is furthest from a mask's outline."""
+    depths = cv2.distanceTransform(np.pad(mask, 1).astype(np.uint8), cv2.DIST_L2, 3)[1:-1, 1:-1]
+    y, x = divmod(int(depths.argmax()), mask.shape[1])
+    return x, y
 
 
 def _take_clicks(unexplained: UInt8[np.ndarray, "h h"]) -> Float[np.ndarray, "N 2"]:

@@ -38,5 +38,14 @@ def separation_in(image: Image, found: Sequence[Instance], sam: Sam, random: Gen
     )
     owners = owners[place]
     crop = Crop(image[place].copy(), (owners > 0).astype(np.float32), frame_side_px)
-    overlaps = overlaps_of(owners, CropLabeller(sam, crop).moving_objects().objects)
-    return Separation(overlaps.num_objects(), overlaps.num_grouped())
+    labeller = CropLabeller(sam, crop)
+    objects = labeller.moving_objects().objects
+    overlaps = overlaps_of(owners, objects)
+    num_objects = overlaps.num_objects()
+    num_merged = 0
+    for group in overlaps.groups():
+        if labeller.are_parts_of_one([objects == number for number in group]):
+            num_objects -= len(group) - 1
+        else:
+            num_merged += len(group)
+    return Separation(num_objects, num_merged)

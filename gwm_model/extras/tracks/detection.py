@@ -27,7 +27,7 @@ DETECTION = np.dtype(
         ("box", "f4", 4),  # of the whole object, also where it is hidden
         ("area", "f4"),  # the number of visible pixels
         ("score", "f4"),
-        ("component", "i4"),  # the same for objects that touch
+        ("component", "i4"),  # the same for objects that touch; of whole objects, the number of their class
         ("at_border", "?"),
         ("appearance", "u1", DESCRIPTOR_LENGTH),
     ]

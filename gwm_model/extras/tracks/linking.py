@@ -18,6 +18,7 @@ from gwm_model.extras.tracks.association import (
     mean_speed,
 )
 from gwm_model.extras.tracks.duplicates import merge_duplicates
+from gwm_model.extras.tracks.evidence import with_evidence
 from gwm_model.extras.tracks.fragments import (
     drop_attached_parts,
     drop_brief_small_tracks,
@@ -149,7 +150,7 @@ def _join_in_passes(window: Window, tracklets: Sequence[Track]) -> list[Track]:
 
 
 def _remove_duplicates_and_parts(window: Window, tracks: list[Track]) -> list[Track]:
-    """Leaves one track for each object. Detections that are known to be whole objects need none of this."""
+    """Leaves one track for each object, by the rules for a detector's whole objects or for the pieces of a mask."""
     if window.settings.has_whole_objects:
-        return tracks
+        return with_evidence(window, tracks)
     return drop_attached_parts(window, merge_duplicates(window, tracks))

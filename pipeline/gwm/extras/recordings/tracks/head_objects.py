@@ -81,11 +81,17 @@ def _detections(
     detections = np.zeros(len(objects), DETECTION)
     detections["box"] = boxes
     detections["area"] = areas
-    detections["component"] = range(len(objects))  # no two count as touching
     detections["score"] = [record.confidence for record in objects]
     detections["at_border"] = margins_px.min(1) <= 1
     detections["appearance"] = appearances
     return detections
+
+
+def with_class_numbers(detections: np.ndarray, objects: Sequence[ObjectRecord]) -> np.ndarray:
+    """Returns a frame's detections with the classes of its objects, which stored detections lack."""
+    named = detections.copy()
+    named["component"] = [record.category.id if record.category else 0 for record in objects] or 0
+    return named
 
 
 def with_track_ids(table: pa.Table, ids_by_frame: Iterator[list[int]], output: Dataset) -> pa.Table:

@@ -34,6 +34,7 @@ from gwm.extras.recordings.tracks.head_objects import (
     as_detections,
     described_detections,
     head_objects,
+    with_class_numbers,
     with_track_ids,
 )
 from gwm.extras.recordings.videos import VideoMasks, by_first_frame
@@ -323,11 +324,17 @@ class TrackObjects(_TrackingStage[VideoToTrack]):
         """Returns a lazy iterator over the track IDs of each frame's detections."""
         from gwm_model.extras.tracks.linking import link  # scipy is slow to import
 
+        record = self._output.record
+
         def timed_detections() -> Iterator[tuple[float, np.ndarray]]:
             for rows, entry in zip(masks.rows([]), masks.entries, strict=True):
                 by_frame = read_detections(video.detections_url(entry))
+                objects = head_objects(self._output.read_shard(entry.unit)) if record.classes else {}
                 for row in rows:
-                    yield row["time_s"], by_frame[row["frame_index"]].detections
+                    detections = by_frame[row["frame_index"]].detections
+                    if record.frames_as_stills:
+                        detections = with_class_numbers(detections, objects.get(row["frame_index"], ()))
+                    yield row["time_s"], detections
 
         starts = set() if settings.num_objects else self._shot_starts(video, masks)
         return link(timed_detections(), settings, starts)

@@ -1,0 +1,109 @@
+"""Drops the tracks of a detector's whole objects that have too little evidence for being an object of their own.
+
+A detector also marks parts of objects, and the space between two that touch. Such boxes are brief or doubtful, and lie
+on other tracks. A `Track` is a list of rows in the window's table of detections.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from gwm_model.extras.tracks.window import Track, Window
+from gwm_model.postprocessing.boxes import Boxes, area, centre, size
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EvidenceSettings:
+    """The tuned values of the evidence that a track needs."""
+
+    brief_s: float = 1.0
+    """A track is brief if it is seen for less time, at the tempo of pedestrians."""
+    doubtful_share: float = 0.9
+    """It is doubtful if its median score is below this share of the usual one in its window."""
+    max_covered_share: float = 0.45
+    """A brief or doubtful track is no object if stronger ones cover more of its boxes, on average."""
+    faint_share: float = 0.75
+    min_travel: float = 1.0
+    """A brief track below that share of the usual score is flicker, unless it moves by so many sizes."""
+    min_other_class_share: float = 0.4
+    """An object with less than this share of another's area may lie on it, if it is of another class."""
+
+
+EVIDENCE = EvidenceSettings()
+
+
+def with_evidence(window: Window, tracks: Sequence[Track]) -> list[Track]:
+    """Returns the tracks that are objects of their own. The strongest are judged first, and an ID is never dropped."""
+    if not tracks:
+        return []
+    scores = window.detections["score"]
+    usual_score = float(np.median(scores))
+    kept: list[Track] = []
+    places = _Places(window)
+    for track in sorted(tracks, key=lambda track: (not window.has_id(track), -scores[track].sum())):
+        if window.has_id(track) or _is_object(window, track, usual_score, places):
+            kept.append(track)
+            places.add(track)
+    return kept
+
+
+def _is_object(window: Window, track: Track, usual_score: float, places: "_Places") -> bool:
+    score_share = np.median(window.detections["score"][track]) / usual_score
+    is_brief = len(track) < min(window.frames_in(EVIDENCE.brief_s), len(window.rows_by_frame))
+    if is_brief and score_share < EVIDENCE.faint_share and not _travels(window, track):
+        return False
+    is_suspect = is_brief or score_share < EVIDENCE.doubtful_share
+    return not (is_suspect and places.covered_share(track) > EVIDENCE.max_covered_share)
+
+
+def _travels(window: Window, track: Track) -> bool:
+    """Whether a track moves on from frame to frame, as a fast object does."""
+    boxes = window.boxes[track]
+    distance = np.linalg.norm(centre(boxes[-1]) - centre(boxes[0])) / size(boxes).mean()
+    num_frames = 1 + np.ptp(window.times_s[track]) / window.settings.step_s
+    return bool(distance > EVIDENCE.min_travel and 2 * len(track) > num_frames)
+
+
+class _Places:
+    """Where the accepted tracks are in each frame of a window, also while they are missed."""
+
+    def __init__(self, window: Window) -> None:
+        self._window = window
+        self._frame_times_s = np.array(window.frame_times_s)
+        self._frames = np.searchsorted(self._frame_times_s, window.times_s)
+        """The frame of each row."""
+        self._by_frame: list[list[tuple[float, ...]]] = [[] for _ in window.frame_times_s]
+        """The box and the class of each object."""
+
+    def add(self, track: Track) -> None:
+        """Notes a track's boxes, interpolated between its first and its last detection."""
+        times_s = self._window.times_s[track]
+        first = np.searchsorted(self._frame_times_s, times_s[0], "left")
+        stop = np.searchsorted(self._frame_times_s, times_s[-1], "right")
+        sides = [
+            np.interp(self._frame_times_s[first:stop], times_s, side) for side in self._window.boxes[track].T
+        ]
+        class_number = np.median(self._window.detections["component"][track])
+        for frame, box in enumerate(zip(*sides, strict=True), first):
+            self._by_frame[frame].append((*box, class_number))
+
+    def covered_share(self, track: Track) -> float:
+        """Returns the mean share of a track's boxes that the accepted ones cover, in up to 32 of its frames."""
+        return float(np.mean([self._covered_share(row) for row in track[:: 1 + len(track) // 32]]))
+
+    def _covered_share(self, row: int) -> float:
+        box = self._window.boxes[row]
+        others = np.reshape(self._by_frame[self._frames[row]], (-1, 5))
+        is_same_class = others[:, 4] == self._window.detections["component"][row]
+        is_not_far_larger = area(box) > EVIDENCE.min_other_class_share * area(others)
+        return _share_within(box, others[is_same_class | is_not_far_larger, :4])
+
+
+def _share_within(box: Boxes, others: Boxes) -> float:
+    """Returns the share of a box that lies in any of some others, by a grid of points."""
+    steps = (np.arange(8) + 0.5) / 8
+    x, y = (box[:2] + steps[:, None] * (box[2:] - box[:2])).T
+    in_columns = (others[:, 0, None] <= x) & (x <= others[:, 2, None])
+    in_rows = (others[:, 1, None] <= y) & (y <= others[:, 3, None])
+    return float((in_rows.T @ in_columns).mean())
