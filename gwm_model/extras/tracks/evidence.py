@@ -20,12 +20,16 @@ class EvidenceSettings:
     brief_s: float = 1.0
     """A track is brief if it is seen for less time, at the tempo of pedestrians."""
     doubtful_share: float = 0.9
-    """It is doubtful if its median score is below this share of the usual one in its window."""
-    max_covered_share: float = 0.45
+    """It is doubtful beside another if its median score is below this share of the other's."""
+    max_covered_share: float = 0.4
     """A brief or doubtful track is no object if stronger ones cover more of its boxes, on average."""
     faint_share: float = 0.75
+    """A track is faint below this share of the median score in its window."""
+    faint_length_factor: float = 20.0
+    max_flicker_s: float = 2.0
+    """A faint track must be seen for that many times `min_length_s`, but for no more than this time."""
     min_travel: float = 1.0
-    """A brief track below that share of the usual score is flicker, unless it moves by so many sizes."""
+    """It may be briefer if it moves by so many sizes."""
     min_other_class_share: float = 0.4
     """An object with less than this share of another's area may lie on it, if it is of another class."""
 
@@ -49,12 +53,20 @@ def with_evidence(window: Window, tracks: Sequence[Track]) -> list[Track]:
 
 
 def _is_object(window: Window, track: Track, usual_score: float, places: "_Places") -> bool:
-    score_share = np.median(window.detections["score"][track]) / usual_score
-    is_brief = len(track) < min(window.frames_in(EVIDENCE.brief_s), len(window.rows_by_frame))
-    if is_brief and score_share < EVIDENCE.faint_share and not _travels(window, track):
+    score = float(np.median(window.detections["score"][track]))
+    if score < EVIDENCE.faint_share * usual_score and _is_flicker(window, track):
         return False
-    is_suspect = is_brief or score_share < EVIDENCE.doubtful_share
-    return not (is_suspect and places.covered_share(track) > EVIDENCE.max_covered_share)
+    is_brief = len(track) < min(window.frames_in(EVIDENCE.brief_s), len(window.rows_by_frame))
+    min_rival_score = 0.0 if is_brief else score / EVIDENCE.doubtful_share
+    return places.covered_share(track, min_rival_score) <= EVIDENCE.max_covered_share
+
+
+def _is_flicker(window: Window, track: Track) -> bool:
+    """Whether a faint track is seen too briefly for an object that stays in its place."""
+    settings = window.settings
+    min_length_s = min(EVIDENCE.faint_length_factor * settings.min_length_s, EVIDENCE.max_flicker_s)
+    min_frames = min(min_length_s / settings.step_s, len(window.rows_by_frame) / 2)
+    return len(track) < min_frames and not _travels(window, track)
 
 
 def _travels(window: Window, track: Track) -> bool:
@@ -74,7 +86,7 @@ class _Places:
         self._frames = np.searchsorted(self._frame_times_s, window.times_s)
         """The frame of each row."""
         self._by_frame: list[list[tuple[float, ...]]] = [[] for _ in window.frame_times_s]
-        """The box and the class of each object."""
+        """The box, the class and the median score of each object."""
 
     def add(self, track: Track) -> None:
         """Notes a track's boxes, interpolated between its first and its last detection."""
@@ -85,16 +97,18 @@ class _Places:
             np.interp(self._frame_times_s[first:stop], times_s, side) for side in self._window.boxes[track].T
         ]
         class_number = np.median(self._window.detections["component"][track])
+        score = np.median(self._window.detections["score"][track])
         for frame, box in enumerate(zip(*sides, strict=True), first):
-            self._by_frame[frame].append((*box, class_number))
+            self._by_frame[frame].append((*box, class_number, score))
 
-    def covered_share(self, track: Track) -> float:
-        """Returns the mean share of a track's boxes that the accepted ones cover, in up to 32 of its frames."""
-        return float(np.mean([self._covered_share(row) for row in track[:: 1 + len(track) // 32]]))
+    def covered_share(self, track: Track, min_score: float) -> float:
+        """Returns the mean share of a track's boxes that accepted ones with this score cover, in up to 32 frames."""
+        return float(np.mean([self._covered_share(row, min_score) for row in track[:: 1 + len(track) // 32]]))
 
-    def _covered_share(self, row: int) -> float:
+    def _covered_share(self, row: int, min_score: float) -> float:
         box = self._window.boxes[row]
-        others = np.reshape(self._by_frame[self._frames[row]], (-1, 5))
+        others = np.reshape(self._by_frame[self._frames[row]], (-1, 6))
+        others = others[others[:, 5] >= min_score]
         is_same_class = others[:, 4] == self._window.detections["component"][row]
         is_not_far_larger = area(box) > EVIDENCE.min_other_class_share * area(others)
         return _share_within(box, others[is_same_class | is_not_far_larger, :4])

@@ -51,7 +51,7 @@ class LabellingSettings:
     """The number of frames in a round of which SAM labels one crop each."""
     max_frame_side_px: int = 4 * QUICK_SIDE_PX
     """Larger frames are shrunk before they are cropped."""
-    max_merged_share: float = 0.33
+    max_merged_share: float = 0.25
     """SAM's labels are used if more of its objects share a component with another. Near and far ones count alike."""
     max_differing_share: float = 0.33
     """They are also used if they differ in more of the moving area, as where a component is only a part of an animal."""

@@ -17,6 +17,7 @@ from gwm_model.detector import examples
 from gwm_model.detector.examples import fit_to_boxes
 from gwm_model.detector.labels.boxes import BoxExample
 from gwm_model.detector.labels.sam import Crop, CropLabeller, agreement
+from gwm_model.detector.labels.separation import separation_in
 from gwm_model.detector.objects import Instance
 from gwm_model.inference.object_finder import default_finder
 from gwm_model.networks.segmenter import general_segmenter
@@ -85,3 +86,15 @@ def test_boxes_teach_which_objects_are_meant(
     assert ious(new.boxes, found.boxes).max(1).min() > 0.5
     (redrawn,) = replace(finder, refine=RefineConfig(method="sam2")).segment([new.image], [(180, 180)])
     assert iou(redrawn.masks.any(0), new.image[..., 0] > 200) > 0.9
+
+
+@pytest.mark.parametrize("is_merged", [True, False])
+def test_sam_notices_a_detector_that_takes_neighbours_for_one(is_merged: bool) -> None:
+    truth = np.zeros((200, 200), np.int32)
+    for number, centre in enumerate([(40, 50), (82, 56), (140, 150)], 1):
+        cv2.circle(truth, centre, 20, number, -1)
+    colours = np.array([(90, 110, 90), (240, 60, 60), (60, 60, 240), (240, 240, 60)], np.uint8)
+    groups = [[1, 2], [3]] if is_merged else [[1], [2], [3]]
+    found = [Instance.of(np.isin(truth, group), 0.9) for group in groups]
+    counts = separation_in(colours[truth], found, Sam("cpu", QUICK_SIDE_PX), np.random.default_rng(0))
+    assert counts == (3, 2 * is_merged)

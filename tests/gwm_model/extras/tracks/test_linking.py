@@ -66,6 +66,49 @@ def test_an_object_that_has_left_passes_its_id_to_none_that_appears_near_the_bor
     assert (ids[0], ids[-1]) == ([1], [2])
 
 
+def linked_whole(scene, seconds=4, rate=10):
+    """Links a detector's objects. `scene` returns their x, y, side, confidence and class at a time."""
+    timed = [*frames(lambda time_s: [each[:3] for each in scene(time_s)], seconds, rate)]
+    for time_s, detections in timed:
+        detections["score"] = [each[3] for each in scene(time_s)]
+        detections["component"] = [each[4] for each in scene(time_s)]
+    return {*map(tuple, link(timed, LinkSettings(step_s=1 / rate, max_hidden_s=2.0, **WHOLE)))}
+
+
+PAIR = [(100, 50, 40, 0.8, 0), (140, 50, 40, 0.8, 0)]
+
+
+@pytest.mark.parametrize(
+    ("spare", "last_s", "track_id"),
+    [
+        ((120, 50, 40, 0.8, 0), 1.5, 0),
+        ((120, 50, 40, 0.4, 0), 4, 0),
+        ((105, 55, 15, 0.4, 0), 4, 0),
+        ((300, 50, 40, 0.35, 0), 1.5, 0),
+        ((105, 55, 15, 0.4, 1), 4, 3),
+        ((120, 60, 40, 0.8, 0), 4, 3),
+        ((300, 50, 40, 0.35, 0), 4, 3),
+    ],
+    ids=[
+        "brief",
+        "doubtful",
+        "part",
+        "flicker",
+        "another class on it",
+        "sure neighbour",
+        "faint but lasting",
+    ],
+)
+def test_a_track_needs_evidence(spare, last_s, track_id):
+    ids = linked_whole(lambda time_s: PAIR + [spare] * (1 < time_s < last_s))
+    assert ids == {(1, 2), (1, 2, track_id)}
+
+
+def test_a_doubtful_object_that_crosses_the_frame_quickly_has_a_track():
+    ids = linked_whole(lambda t: PAIR + [(900 * (t - 1), 120, 40, 0.35, 0)] * (0.99 < t < 1.4), rate=25)
+    assert ids == {(1, 2), (1, 2, 3)}
+
+
 def test_tracks_end_at_a_cut():
     settings = LinkSettings(step_s=0.1, max_hidden_s=2.0, min_length_s=0.1)
     ids = link(frames(lambda _: [(0, 0, 20)], 1, 10), settings, shot_starts={3, 4})

@@ -24,8 +24,10 @@ from gwm.extras.demo.scenes import write_video
 from gwm.extras.distill import motion, training
 from gwm.extras.distill.motion_check import motion_warning
 from gwm.extras.distill.sample import Draw, with_references
+from gwm.extras.distill.separation_check import separation_warning
 from gwm.formats.checkpoints import CHECKPOINTS
 from gwm.formats.dataset import Dataset
+from gwm.formats.instance_record import InstanceRecord
 from gwm.inputs.kinds import Source
 from gwm.io import storage
 from gwm_model import save_segmenter
@@ -180,6 +182,24 @@ def test_the_warning_names_what_fails_if_there_is_evidence(
     warning = motion_warning({"motion_check": check})
     assert words in warning
     assert ("examples=" in warning) == bool(words)
+
+
+@pytest.mark.parametrize(
+    ("objects", "merged_share", "labels", "advice"),
+    [
+        (50, 0.5, "components", "gwm train with instance_labels=sam2"),
+        (50, 0.5, "sam2", "confirms that, draw boxes"),
+        (50, 0.1, "components", None),
+        (4, 0.5, "components", None),
+    ],
+)
+def test_merged_objects_are_warned_of_with_advice_that_suits_the_teacher(
+    objects: int, merged_share: float, labels: Any, advice: str | None, tmp_path: Path
+) -> None:
+    InstanceRecord(labels=labels).write(str(tmp_path))
+    check = {"objects": objects, "merged_share": merged_share}
+    warning = separation_warning({"teacher": str(tmp_path), "separation_check": check})
+    assert advice in warning if advice else not warning
 
 
 @pytest.mark.slow
