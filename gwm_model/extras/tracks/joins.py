@@ -29,8 +29,8 @@ CONSECUTIVE_STEPS = 1.5
 """Two frames are consecutive if they are less than this many usual frame intervals apart."""
 MIN_HEADING_SPEED = 1.0
 """An object has a direction if it moves by this many sizes a second. Below that, jitter decides."""
-OPPOSITE_COSINE = -0.5
-"""Two directions with a lower cosine are opposite."""
+OPPOSITE_COSINE = -0.8
+"""Two directions with a lower cosine are opposite. The box of a half-hidden object can swerve by 130 degrees."""
 LEAVING_DISTANCE = 0.6
 """An object leaves if its centre is outside the frame after at most this many sizes in its direction."""
 

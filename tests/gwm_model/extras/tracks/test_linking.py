@@ -57,6 +57,19 @@ def test_an_oncoming_object_does_not_continue_a_track(turn, lane):
     assert linked(scene, 2.5, **WHOLE, num_objects=1)[-1] == [1]
 
 
+def test_a_piece_of_a_mask_passes_its_id_to_no_oncoming_one_at_the_border():
+    def scene(time_s):
+        return [(360 - 100 * (abs(time_s - 1.1) - 0.1), 50 + 45 * (time_s > 1.1), 40)] * (
+            abs(time_s - 1.1) > 0.05
+        )
+
+    timed = [*frames(scene, 2.2, 10)]
+    for _, detections in timed:
+        detections["at_border"] = detections["box"][:, 2] > 395
+    ids = [*link(timed, LinkSettings(step_s=0.1, max_hidden_s=2.0, min_length_s=0.1))]
+    assert (ids[0], ids[-1]) == ([1], [2])
+
+
 def test_an_object_that_turns_in_view_keeps_its_id():
     assert linked(lambda t: [(360 - 100 * abs(t - 1), 50, 40)], 2, **WHOLE) == [[1]] * 20
 
