@@ -81,7 +81,8 @@ class Background:
             frame -= brightening(frame, frames[0], seen & is_seen[0]).astype(np.int16)
         is_known = is_seen.sum(0) >= FEWEST_FRAMES
         is_seen = is_seen.copy()
-        is_seen[0] |= ~is_seen.any(0)  # outside a region of interest, the first frame stands for the background
+        # Outside a region of interest, the first frame stands for the background.
+        is_seen[0] |= ~is_seen.any(0)
         is_used = _recurring(levels, is_seen, times)
         median = _quantile(levels, is_used[..., None], 0.5)
         is_vacated = np.stack([vacated(*each, median) for each in zip(levels, is_seen, strict=True)])

@@ -59,7 +59,7 @@ class SharedBatchNorm(nn.BatchNorm2d):
 def share_batch_norm(network: nn.Module) -> None:
     """Replaces each batch normalisation of a network by a shared one with the same weights."""
     if next(network.parameters()).is_cuda:
-        nn.SyncBatchNorm.convert_sync_batchnorm(network)
+        nn.SyncBatchNorm.convert_sync_batchnorm(network)  # type: ignore[no-untyped-call]
         return
     for parent in [*network.modules()]:
         for name, layer in parent.named_children():

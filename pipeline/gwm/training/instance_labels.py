@@ -54,7 +54,7 @@ class LabellingSettings:
     max_merged_share: float = 0.25
     """SAM's labels are used if more of its objects share a component with another. Near and far ones count alike."""
     max_differing_share: float = 0.33
-    """They are also used if they differ in more of the moving area, as where a component is only a part of an animal."""
+    """They are also used if they differ in more of the moving area, as where only a part of an animal moves."""
     crops_per_comparison: int = 16
     """The two kinds of labels are compared in groups of this many crops."""
     decisive_z_score: float = 3.0

@@ -47,7 +47,7 @@ def _is_on_line(zone: Mask, start: Row, end: Row) -> bool:
     """Whether the line between two sightings touches a zone."""
     ends = np.array([pixel_of(start), pixel_of(end)])
     num_pixels = 1 + np.ptp(ends, 0).max()
-    rows, columns = np.linspace(*ends, num_pixels).round().astype(int).T
+    rows, columns = np.linspace(ends[0], ends[1], num_pixels).round().astype(int).T
     # A diagonal step could slip through a diagonal line of single pixels, so the corner of each step counts too.
     return bool(zone[rows, columns].any() or zone[rows[:-1], columns[1:]].any())
 
