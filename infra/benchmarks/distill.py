@@ -2,8 +2,9 @@
 
     python infra/benchmarks/distill.py WORK PART [SET ...] [--seed 0] [--without-motion] [--options max_frames=640 ...]
 
-The parts are unlabelled, examples and classes. The inputs are a set's videos and its stills, without their
-boxes. WORK is as in objects.py, whose teachers are reused, and an interrupted run goes on. With
+The parts are unlabelled, examples, classes and videos. The inputs are a set's videos and its stills, without their
+boxes. In the last part, they are one video, of which every 25th frame is scored. GWM_CROSSING names the
+crossing's folder. WORK is as in objects.py, whose teachers are reused, and an interrupted run goes on. With
 --without-motion, the teacher's labels stay as they are, and the threshold gives the count of all of them.
 """
 
@@ -21,6 +22,7 @@ from unittest import mock
 import psutil
 from objects import TRAINED_ON, VIDEOS, Runs, folder_of, show
 from quality import gwm
+from tracked_videos import TRACKED, as_set
 
 from gwm.extras.distill.plan import DistillPlan
 
@@ -28,6 +30,7 @@ SETS = {
     "unlabelled": ("droplets", "freeway", "motorway", "pigs", "highways", "thermal", "cattle"),
     "examples": ("motorway", "thermal", "cattle", "droplets", "pigs", "cells"),
     "classes": ("blood", "chess", "motorway"),
+    "videos": tuple(name for name, video in TRACKED.items() if video.exists()),
 }
 TRUTHS = {"unlabelled": "boxes.json", "examples": "rest.json", "classes": "rest-classes.json"}
 
@@ -92,6 +95,14 @@ def quality(name: str, truth: Path, models: dict[str, Path]) -> None:
         show(f"{name}, {role}: {', '.join(figures)}", [100 * value for value in figures.values()])
 
 
+def of_one_video(runs: Runs, name: str, options: Sequence[str]) -> None:
+    """Distills from one video alone, and prints the quality of its teacher and its detector."""
+    folder = as_set(name, runs.work / "sets" / name)
+    output = runs.folder / "-".join(["detector", name, *options]).replace("=", "-")
+    gwm("distill", folder / "videos", output, f"seed={runs.seed}", *options)
+    quality(name, folder / "boxes.json", {"teacher": output / "teacher", "detector": output})
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("work", type=Path)
@@ -104,6 +115,9 @@ def main() -> None:
     sys.modules["ray"] = None  # type: ignore[assignment]  # all jobs run in this process
     runs = Runs(given.work, given.work / "runs" / f"default-{given.seed}", given.seed)
     for name in given.sets or SETS[given.part]:
+        if given.part == "videos":
+            of_one_video(runs, name, given.options)
+            continue
         models = distilled(runs, given.part, name, given.options, with_motion=not given.without_motion)
         quality(name, folder_of(name) / TRUTHS[given.part], models)
 
