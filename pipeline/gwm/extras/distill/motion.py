@@ -75,9 +75,8 @@ def correct_by_motion(run: Run, plan: DistillPlan, sample: LabelledSample) -> La
     obstacles = {
         video.references.input_name: obstacle for video in videos if (obstacle := read_obstacle(video.url))
     }
-    if not any(
-        image.confident_boxes() for image in corrections.values()
-    ):  # objects may be too slow or too faint
+    # If nothing would be left to learn, the objects may be too slow or too faint for motion.
+    if not any(image.confident_boxes() for image in corrections.values()):
         obstacles |= dict.fromkeys(map(input_of, corrections), "no_movers")
         corrections = {}
     sample = replace(sample, corrections=corrections, obstacles=obstacles)
