@@ -220,7 +220,7 @@ def test_zones_hidden_rows_and_the_sums_of_an_object():
 
 
 def test_an_object_that_jitters_in_place_has_no_path_length():
-    row = {"object_id": 1, "y": 5.0, "area_px": 400, "duration_s": 0.01, "hidden": False}
+    row = {"object_id": 1, "y": 5.0, "area_px": 400, "time_s": 0.0, "duration_s": 0.01, "hidden": False}
     assert track_sums(({**row, "x": 5.0 + number % 2} for number in range(101)), {})[1].path_px == 0
 
 
