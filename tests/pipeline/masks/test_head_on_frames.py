@@ -214,7 +214,7 @@ def test_a_resting_object_keeps_its_track_and_its_mot_rows_while_the_head_misses
     frames = np.full((NUM_FRAMES, *SIZE, 3), 60, np.uint8)
     frames[[0, 1, 2, 6, 7], 10:30, 10:30, 0] = frames[3:6, 60:80, 110:130, 2] = 255
     write_video(tmp_path / "in/clip.mp4", frames)
-    assert [row.object_ids for row in segment()] == [[1]] * 3 + [[2]] * 3 + [[1]] * 2
+    assert [row.object_ids for row in segment("tracks.min_length_s=0")] == [[1]] * 3 + [[2]] * 3 + [[1]] * 2
     assert main(["export", f"{tmp_path}/out", f"{tmp_path}/mot", "format=mot"]) == 0
     rows = np.loadtxt(tmp_path / "mot/clip.txt", delimiter=",")
     assert rows[rows[:, 1] == 1, 2:6] == pytest.approx(np.tile([11, 11, 20, 22], (NUM_FRAMES, 1)), abs=1)
