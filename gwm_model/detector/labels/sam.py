@@ -330,16 +330,20 @@ def _best_first(masks: Sequence[ScoredMask]) -> list[ScoredMask]:
     return sorted(masks, key=lambda mask: -mask.score)
 
 
+def _depths(mask: np.ndarray) -> Plane:
+    """Returns each pixel's distance from the outside of a mask, which includes the image's border."""
+    return np.array(cv2.distanceTransform(np.pad(mask, 1).astype(np.uint8), cv2.DIST_L2, 3)[1:-1, 1:-1])
+
+
 def _deepest_pixel(mask: Bool[np.ndarray, "h w"]) -> tuple[int, int]:
     """Returns x and y of the pixel that is furthest from a mask's outline."""
-    depths = cv2.distanceTransform(np.pad(mask, 1).astype(np.uint8), cv2.DIST_L2, 3)[1:-1, 1:-1]
-    y, x = divmod(int(depths.argmax()), mask.shape[1])
+    y, x = divmod(int(_depths(mask).argmax()), mask.shape[1])
     return x, y
 
 
 def _take_clicks(unexplained: UInt8[np.ndarray, "h h"]) -> Float[np.ndarray, "N 2"]:
     """Chooses a few points deep inside a square mask and apart from each other, and erases them from the mask."""
-    depths = cv2.distanceTransform(np.pad(unexplained, 1), cv2.DIST_L2, 3)[1:-1, 1:-1].copy()
+    depths = _depths(unexplained)
     clicks: list[tuple[int, int]] = []
     while len(clicks) < SAM_LABELS.clicks_per_pass:
         y, x = divmod(int(depths.argmax()), len(depths))

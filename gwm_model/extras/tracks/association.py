@@ -106,10 +106,10 @@ def _candidate_costs(
         gaps_s = starts["time_s"] - ends["time_s"][batch, None]
         may_follow = (gaps_s > 0) & (gaps_s < max_gap_s) & is_new
         reachable = np.flatnonzero(may_follow.any(0))
-        costs = join_costs(ends.take(batch), starts.take(reachable), window.settings.step_s, window.tempo)
-        costs += MAX_COST * are_other_objects(
-            ends.take(batch), starts.take(reachable), window.settings.step_s, window.frame_px
-        )
+        some_ends = ends.take(batch)
+        some_starts = starts.take(reachable)
+        costs = join_costs(some_ends, some_starts, window.settings.step_s, window.tempo)
+        costs += MAX_COST * are_other_objects(some_ends, some_starts, window.settings.step_s, window.frame_px)
         for i, j in np.argwhere(may_follow[:, reachable] & (costs < max_cost)):
             candidates[int(batch[i]), int(reachable[j])] = float(costs[i, j])
     return candidates
