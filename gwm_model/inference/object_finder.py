@@ -25,10 +25,10 @@ from torch.nn import functional as F
 from gwm_model.bars import WHOLE, Content, find_content
 from gwm_model.config import InferencePrecision, MergeConfig
 from gwm_model.cores import in_lists, on_device, survive_fork
-from gwm_model.decoding import decode_file, swapped
 from gwm_model.detector.inference import whole_views
 from gwm_model.detector.settings import Calibration
 from gwm_model.detector.tiles import FeatureExtractor
+from gwm_model.image_io.decoding import decode_file, swapped
 from gwm_model.images import (
     Downscaled,
     Image,

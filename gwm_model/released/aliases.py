@@ -66,6 +66,7 @@ MOVED = {
     ("gwm.training", "gwm.formats"): "checkpoints",
     ("gwm_model", "gwm_model.extras"): "export",
     ("gwm_model", "gwm_model.flow"): "motion raft raft_weights",
+    ("gwm_model", "gwm_model.image_io"): "decoding originals tiff value_range",
     ("gwm_model", "gwm_model.inference"): "merge object_finder stray_parts",
     ("gwm_model", "gwm_model.learning"): "objective training",
     ("gwm_model", "gwm_model.networks"): "appearance backbone dinov2 heads precision segmenter",
@@ -79,6 +80,7 @@ MOVED = {
     ("gwm_model.postprocessing", "gwm_model.inference"): "postprocess",
     ("gwm_model.postprocessing", "gwm_model.released"): "tracking",
     ("gwm_model.scene", "gwm_model.extras.cameras"): "views",
+    ("gwm_model.tiff", "gwm_model.image_io.tiff"): "axes layout no_data opacity pages pixels reader stream",
     ("gwm_model.tracks", "gwm_model.extras.tracks"): "composites detection joins linking separator singles",
     ("gwm_model.tracks", "gwm_model.postprocessing"): "boxes",
     ("pipeline", "gwm.commands"): "prepare segment train",
@@ -136,7 +138,7 @@ MODULES = {
 }
 """Former module -> today's. Any other `pipeline.x` is `gwm.x`."""
 
-PACKAGES = {former.rpartition(".")[0] for former in MODULES}
+PACKAGES = {former.rpartition(".")[0] for former in MODULES} - MODULES.keys()
 """The packages that held former modules. Those that are gone can still be imported, and are empty."""
 
 
@@ -242,9 +244,9 @@ NAMES = {
         **_moved("gwm.inputs.files", "present"),
         **_moved("gwm.inputs.image_files", "are_unlike look_at_image"),
         **_moved("gwm.media.value_range", "used_values"),
-        **_moved("gwm_model.decoding", "PNG_MARK HEIF_MARK LAST_BYTES MARKS AS_STORED"),
-        **_moved("gwm_model.value_range", "ENDS FAR_BEYOND FULL_RANGE Values"),
-        **_moved("gwm_model.originals", "TURNED"),
+        **_moved("gwm_model.image_io.decoding", "PNG_MARK HEIF_MARK LAST_BYTES MARKS AS_STORED"),
+        **_moved("gwm_model.image_io.value_range", "ENDS FAR_BEYOND FULL_RANGE Values"),
+        **_moved("gwm_model.image_io.originals", "TURNED"),
         **_moved("gwm.released", "decode_image_and_downscaled read_image_and_downscaled"),
     },
     "gwm.inputs.sources": {

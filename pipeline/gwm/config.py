@@ -31,7 +31,7 @@ from gwm_model.config import (
     at_least,
     require,
 )
-from gwm_model.tiff import TIFF_AXES
+from gwm_model.image_io.tiff import TIFF_AXES
 
 Device = Literal["auto", "cpu", "cuda"]
 """Where networks run: `auto` uses GPUs if the machine or cluster has any, `cpu` never does, `cuda` requires them."""

@@ -46,8 +46,8 @@ from gwm.inputs.tiff import is_stack, is_stack_at_a_glance
 from gwm.inputs.web import fetch_all, too_large
 from gwm.io import storage
 from gwm.io.storage_errors import is_about_one_file, was_replaced
-from gwm_model.decoding import TIFF_MARK
 from gwm_model.errors import first_line
+from gwm_model.image_io.decoding import TIFF_MARK
 
 Reader = TarReader | ZipReader | ParquetReader
 T = TypeVar("T")

@@ -17,10 +17,10 @@ from gwm.inputs.files import read_input, shown
 from gwm.inputs.kinds import member_at
 from gwm.inputs.sandbox import TIFF_AXES_VARIABLE, URL_TIMEOUT_VARIABLE, VALUES_VARIABLE
 from gwm.io import storage
-from gwm_model.decoding import IN_COLOUR, MAX_PIXELS, UnreadableImageError, decode_file, swapped
 from gwm_model.flow.shots import HEIGHT_PX, WIDTH_PX, find_cuts
+from gwm_model.image_io.decoding import IN_COLOUR, MAX_PIXELS, UnreadableImageError, decode_file, swapped
+from gwm_model.image_io.originals import TURNED
 from gwm_model.images import Image, resize_image
-from gwm_model.originals import TURNED
 
 HEADER_BYTES = 2**18
 """A JPEG states its size within this many bytes, behind up to 64 KiB of EXIF data and a colour profile."""

@@ -5,7 +5,7 @@ import re
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
-from gwm_model.decoding import HEIF_MARK
+from gwm_model.image_io.decoding import HEIF_MARK
 
 Kind = Literal["video", "frames", "image", "archive"]
 """The kind of an input. An archive is a tar, zip or Parquet file that contains images or videos."""

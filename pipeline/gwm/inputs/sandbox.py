@@ -46,7 +46,7 @@ Answer = tuple[Exception | None, object, list[str]]
 """The child's reply to a call: the exception that the function raised or None, its return value, and its notes."""
 
 ATTEMPTS = 2
-NOTES_LOGGER = "gwm_model.decoding"
+NOTES_LOGGER = "gwm_model.image_io.decoding"
 """The name of the logger to which decoders say how they have read a file."""
 VALUES_VARIABLE = "_GWM_VALUE_RANGE"
 """The environment variable with the black and white levels of images over 8 bits; empty for the full range."""

@@ -6,10 +6,10 @@ from typing import BinaryIO
 
 from tifffile import TiffFile
 
-from gwm_model.decoding import TIFF_MARK
-from gwm_model.tiff.layout import may_have_rows_as_pages, names_axes, read_layout
-from gwm_model.tiff.pages import find_pictures, num_repeats_in_file
-from gwm_model.tiff.stream import TiffError, TiffStream
+from gwm_model.image_io.decoding import TIFF_MARK
+from gwm_model.image_io.tiff.layout import may_have_rows_as_pages, names_axes, read_layout
+from gwm_model.image_io.tiff.pages import find_pictures, num_repeats_in_file
+from gwm_model.image_io.tiff.stream import TiffError, TiffStream
 
 MAX_TAG_BYTES = 2**23
 """The longest tag that is read outside the sandbox."""

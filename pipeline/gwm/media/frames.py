@@ -20,8 +20,8 @@ from gwm.media.ffmpeg.index import VideoIndex
 from gwm.media.ffmpeg.streams import Numbers
 from gwm.media.images import decode_images
 from gwm.media.video import FROM_START, Frames, SizesPx, changes_size, close_video, decode_frames, probe
+from gwm_model.image_io.tiff.layout import Frame
 from gwm_model.images import Image, decode_image, resize_image
-from gwm_model.tiff.layout import Frame
 
 T = TypeVar("T")
 

@@ -26,13 +26,14 @@ from gwm.inputs.image_files import (
     value_range_here,
 )
 from gwm.inputs.tiff import is_stack
-from gwm_model.decoding import (
+from gwm_model.image_io.decoding import (
     IN_COLOUR,
     JPEG_MARK,
     UnreadableImageError,
     decode_original,
     swapped,
 )
+from gwm_model.image_io.originals import Original, in_srgb, open_header
 from gwm_model.images import (
     DOWNSCALED_SIDE_PX,
     Downscaled,
@@ -42,7 +43,6 @@ from gwm_model.images import (
     encode_image,
     resize_image,
 )
-from gwm_model.originals import Original, in_srgb, open_header
 from gwm_model.stills import Downscaler
 
 Mask = npt.NDArray[np.bool_]

@@ -13,11 +13,11 @@ from gwm.inputs.files import shown
 from gwm.inputs.image_files import max_pixels_here, tiff_axes_here, value_range_here
 from gwm.inputs.sandbox import allow_more_time
 from gwm.media.ffmpeg.index import FPS, SLOWEST_BYTES_PER_S, VideoIndex, numbered
-from gwm_model.decoding import UnreadableImageError, tiff_errors, tiff_original
+from gwm_model.image_io.decoding import UnreadableImageError, tiff_errors, tiff_original
+from gwm_model.image_io.tiff.layout import Frame, TiffLayout
+from gwm_model.image_io.tiff.pixels import TiffFrame
+from gwm_model.image_io.tiff.reader import TiffReader
 from gwm_model.images import Image
-from gwm_model.tiff.layout import Frame, TiffLayout
-from gwm_model.tiff.pixels import TiffFrame
-from gwm_model.tiff.reader import TiffReader
 
 
 class Stack:

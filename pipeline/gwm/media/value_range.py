@@ -21,10 +21,16 @@ from gwm.inputs.sources import Spread, frame_urls, unpacked
 from gwm.inputs.tiff import is_tiff
 from gwm.io import storage
 from gwm.media.stacks import Stack
-from gwm_model.decoding import AS_STORED, PNG_MARK, TIFF_MARK, UnreadableImageError, first_tiff_picture
+from gwm_model.image_io.decoding import (
+    AS_STORED,
+    PNG_MARK,
+    TIFF_MARK,
+    UnreadableImageError,
+    first_tiff_picture,
+)
+from gwm_model.image_io.tiff.pixels import TiffFrame
+from gwm_model.image_io.value_range import FAR_BEYOND, Values, common_range, exceeds, thinned, values_of
 from gwm_model.images import anchor_positions
-from gwm_model.tiff.pixels import TiffFrame
-from gwm_model.value_range import FAR_BEYOND, Values, common_range, exceeds, thinned, values_of
 
 FRAMES_MEASURED = 5
 """The number of frames that are sampled to estimate the value range of a video with more than 8 bits."""

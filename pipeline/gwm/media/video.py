@@ -25,7 +25,7 @@ from gwm.media.ffmpeg.index import PLAIN, Look, VideoIndex, first_look, numbered
 from gwm.media.ffmpeg.pixels import upright
 from gwm.media.ffmpeg.streams import Reader, SeekPoint, errors_of, open_stream
 from gwm.media.stacks import Stack
-from gwm_model.tiff.layout import Frame
+from gwm_model.image_io.tiff.layout import Frame
 
 Frames = npt.NDArray[np.uint8]
 """Upright RGB frames, uint8 [T, 3, H, W]."""

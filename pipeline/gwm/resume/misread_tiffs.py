@@ -27,16 +27,16 @@ from gwm.inputs.tiff import opened_tiff
 from gwm.io import storage
 from gwm.io.listing import in_order
 from gwm.media.ffmpeg.index import SLOWEST_BYTES_PER_S
+from gwm_model.image_io.tiff.axes import MAX_BLENDED_CHANNELS
+from gwm_model.image_io.tiff.layout import Frame, TiffLayout, read_layout
+from gwm_model.image_io.tiff.no_data import stated_no_data
+from gwm_model.image_io.tiff.opacity import marked_band
+from gwm_model.image_io.tiff.pages import page_at
+from gwm_model.image_io.tiff.pixels import NO_DATA_NOTE
+from gwm_model.image_io.tiff.reader import TiffReader
+from gwm_model.image_io.tiff.stream import TiffError
+from gwm_model.image_io.value_range import FULL_RANGE
 from gwm_model.images import anchor_positions
-from gwm_model.tiff.axes import MAX_BLENDED_CHANNELS
-from gwm_model.tiff.layout import Frame, TiffLayout, read_layout
-from gwm_model.tiff.no_data import stated_no_data
-from gwm_model.tiff.opacity import marked_band
-from gwm_model.tiff.pages import page_at
-from gwm_model.tiff.pixels import NO_DATA_NOTE
-from gwm_model.tiff.reader import TiffReader
-from gwm_model.tiff.stream import TiffError
-from gwm_model.value_range import FULL_RANGE
 
 CHECKED_FOLDER = "checked-tiffs"
 """The manifest's folder of files that list, by the digests of their names, the inputs that need no further check."""

@@ -28,8 +28,8 @@ from gwm.labels.truth.pictures import (
 )
 from gwm.media.images import Mask
 from gwm.media.video import probe
+from gwm_model.image_io.originals import TURNED
 from gwm_model.images import Image, anchor_positions
-from gwm_model.originals import TURNED
 
 ARCHIVES_SEARCHED = 32
 """If the inputs have more archives than this, only those that an example's path names are searched."""

@@ -25,8 +25,8 @@ from gwm.io import storage
 from gwm.media.images import Mask, read_image, read_original
 from gwm.media.pictures import text_chunk, with_chunks
 from gwm_model.extras.cutouts import cut_out
+from gwm_model.image_io.originals import Original, in_srgb
 from gwm_model.images import Image, encode_pixels, resize_image
-from gwm_model.originals import Original, in_srgb
 
 WEBP_SIDE_PX = 16383
 INCHES_PER_METRE = 1 / 0.0254

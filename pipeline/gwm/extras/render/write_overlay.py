@@ -60,8 +60,8 @@ from gwm.media.pictures import covered_shares, overlay, overlay_objects
 from gwm.media.runs import RUN_FRAMES
 from gwm.resume.units import Timed
 from gwm_model.detector.objects import Category
+from gwm_model.image_io.originals import Original
 from gwm_model.images import Image
-from gwm_model.originals import Original
 
 Made = TypeVar("Made")
 

@@ -47,11 +47,11 @@ from gwm.media.pictures import (
 from gwm.tracking.registered_model import is_builtin, model_folder
 from gwm_model.cores import survive_fork
 from gwm_model.detector.objects import Category
+from gwm_model.image_io.originals import Original, described
 from gwm_model.images import Downscaled, Image, resize_image
 from gwm_model.inference.postprocess import Prediction
 from gwm_model.inference.predictor import Predictor
 from gwm_model.networks.segmenter import fetch_segmenter
-from gwm_model.originals import Original, described
 from gwm_model.stills import Downscaler
 
 T = TypeVar("T")

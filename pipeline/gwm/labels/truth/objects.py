@@ -19,8 +19,8 @@ from gwm.labels.truth.classes import class_key, common_spellings, with_missing_i
 from gwm.labels.truth.pictures import orientation_of, resized_mask, upright
 from gwm.media.images import Mask, Size
 from gwm_model.detector.objects import Category
+from gwm_model.image_io.originals import TURNED
 from gwm_model.images import downscaled_size
-from gwm_model.originals import TURNED
 
 MAX_CLASSES = 200
 """The most classes that a model tells apart."""

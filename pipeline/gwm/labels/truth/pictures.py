@@ -22,6 +22,7 @@ from gwm.inputs.sources import frame_urls
 from gwm.media.frames import all_frames, channels_last
 from gwm.media.images import Mask, read_downscaled, read_image
 from gwm.media.video import probe
+from gwm_model.image_io.originals import open_header
 from gwm_model.images import (
     DOWNSCALED_SIDE_PX,
     Image,
@@ -29,7 +30,6 @@ from gwm_model.images import (
     downscaled_size,
     resize_image,
 )
-from gwm_model.originals import open_header
 
 THUMBNAIL_PX = (48, 48)
 SAME_VIEW, SAME_PICTURE = 0.95, 0.99

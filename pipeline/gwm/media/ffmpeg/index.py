@@ -36,7 +36,7 @@ from gwm.media.ffmpeg.clock import (
 from gwm.media.ffmpeg.mp4 import Tables
 from gwm.media.ffmpeg.pixels import is_deep, quarter_turns
 from gwm.media.ffmpeg.streams import Listed, Numbers, open_stream
-from gwm_model.tiff.layout import Frame
+from gwm_model.image_io.tiff.layout import Frame
 
 UNTIMED_CONTAINERS = frozenset({"avi"})
 UNTIMED_CODECS = frozenset({("asf", "h264"), ("asf", "hevc")})

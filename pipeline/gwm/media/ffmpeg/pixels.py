@@ -14,9 +14,9 @@ from av.video.reformatter import ColorRange, Colorspace, Interpolation, VideoRef
 from av.video.stream import VideoStream
 
 from gwm.common.errors import UnitError
-from gwm_model.decoding import in_range
-from gwm_model.originals import Original
-from gwm_model.value_range import FAR_BEYOND
+from gwm_model.image_io.decoding import in_range
+from gwm_model.image_io.originals import Original
+from gwm_model.image_io.value_range import FAR_BEYOND
 
 HD_LINES = 720
 """Frames whose colour matrix is unspecified or unknown are read as BT.709 from this height on, and as SD below it."""

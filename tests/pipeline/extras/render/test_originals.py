@@ -25,8 +25,8 @@ from gwm.extras.render.cutouts import cutout_file
 from gwm.formats.ownership.seals import sealed
 from gwm.media.images import read_jpeg
 from gwm.media.pictures import text_chunk, with_chunks
-from gwm_model.decoding import decode_file, decode_original
-from gwm_model.originals import Original
+from gwm_model.image_io.decoding import decode_file, decode_original
+from gwm_model.image_io.originals import Original
 
 pillow_heif.register_heif_opener()
 RIGHTS = "© 2026 Zoë"

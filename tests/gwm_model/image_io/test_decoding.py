@@ -5,7 +5,7 @@ import io
 import PIL.Image
 import pytest
 
-from gwm_model.decoding import UnreadableImageError, decode_file
+from gwm_model.image_io.decoding import UnreadableImageError, decode_file
 
 
 def test_an_avif_with_too_many_pixels_names_the_limit() -> None:

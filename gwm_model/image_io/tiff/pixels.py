@@ -12,12 +12,12 @@ import numpy.typing as npt
 from PIL.ExifTags import Base
 from tifffile import COMPRESSION, PHOTOMETRIC, PLANARCONFIG, TIFF, TiffFile, TiffPage
 
-from gwm_model.originals import cmyk_in_srgb, turned_upright
-from gwm_model.tiff.layout import Frame, Plane
-from gwm_model.tiff.no_data import Filled, Mask, filled, stated_no_data
-from gwm_model.tiff.opacity import OpacityBand, as_opacity, marked_band
-from gwm_model.tiff.pages import page_at
-from gwm_model.tiff.stream import TiffError
+from gwm_model.image_io.originals import cmyk_in_srgb, turned_upright
+from gwm_model.image_io.tiff.layout import Frame, Plane
+from gwm_model.image_io.tiff.no_data import Filled, Mask, filled, stated_no_data
+from gwm_model.image_io.tiff.opacity import OpacityBand, as_opacity, marked_band
+from gwm_model.image_io.tiff.pages import page_at
+from gwm_model.image_io.tiff.stream import TiffError
 
 Samples = npt.NDArray[Any]
 

@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 from tifffile import TiffPage
 
-from gwm_model.value_range import bulk_range, thinned
+from gwm_model.image_io.value_range import bulk_range, thinned
 
 Samples = npt.NDArray[Any]
 Mask = npt.NDArray[np.bool_]

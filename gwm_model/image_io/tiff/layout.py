@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 from tifffile import TIFF, TiffFile, TiffFileError, TiffPage, TiffPageSeries
 
-from gwm_model.tiff.axes import (
+from gwm_model.image_io.tiff.axes import (
     CHANNELS,
     COLUMNS,
     DEPTH,
@@ -28,7 +28,7 @@ from gwm_model.tiff.axes import (
     may_be_row,
     read_axes,
 )
-from gwm_model.tiff.pages import (
+from gwm_model.image_io.tiff.pages import (
     ends_early,
     find_pictures,
     has_all_pixels,
@@ -40,7 +40,7 @@ from gwm_model.tiff.pages import (
     second_page,
     size_of,
 )
-from gwm_model.tiff.stream import CUT_OFF, TiffError
+from gwm_model.image_io.tiff.stream import CUT_OFF, TiffError
 
 FORMATS_WITH_AXES = ("ome", "shaped", "stk", "fluoview", "scanimage", "qpi", "scn", "sis")
 """tifffile's names of the formats whose axes it finds. ImageJ's are read here, also in files that are cut off."""

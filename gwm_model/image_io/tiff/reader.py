@@ -5,12 +5,12 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import IO
 
+from gwm_model.image_io.tiff.axes import CHANNELS, SAMPLES, as_option
+from gwm_model.image_io.tiff.layout import Frame, TiffLayout, read_layout
+from gwm_model.image_io.tiff.opacity import Samples, Verdict, judge
+from gwm_model.image_io.tiff.pixels import TiffFrame, TiffFrameReader
+from gwm_model.image_io.tiff.stream import TiffError, TiffStream
 from gwm_model.images import anchor_positions
-from gwm_model.tiff.axes import CHANNELS, SAMPLES, as_option
-from gwm_model.tiff.layout import Frame, TiffLayout, read_layout
-from gwm_model.tiff.opacity import Samples, Verdict, judge
-from gwm_model.tiff.pixels import TiffFrame, TiffFrameReader
-from gwm_model.tiff.stream import TiffError, TiffStream
 
 FRAMES_JUDGED = 5
 """The number of frames that decide whether the marked band of a file is opacity."""

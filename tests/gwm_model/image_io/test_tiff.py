@@ -12,9 +12,9 @@ import PIL.Image
 import pytest
 import tifffile
 
-from gwm_model.decoding import MAX_PIXELS, UnreadableImageError, decode_file, decode_original
-from gwm_model.tiff.layout import TiffLayout
-from gwm_model.tiff.reader import TiffReader
+from gwm_model.image_io.decoding import MAX_PIXELS, UnreadableImageError, decode_file, decode_original
+from gwm_model.image_io.tiff.layout import TiffLayout
+from gwm_model.image_io.tiff.reader import TiffReader
 
 SIZE_PX = (21, 34)
 LEVELS = {

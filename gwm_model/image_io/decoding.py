@@ -15,8 +15,7 @@ import PIL.Image
 from PIL.ExifTags import Base
 from PIL.ImageOps import exif_transpose
 
-from gwm_model.images import Image
-from gwm_model.originals import (
+from gwm_model.image_io.originals import (
     Original,
     described,
     looks_as_stored,
@@ -25,10 +24,10 @@ from gwm_model.originals import (
     with_metadata,
     with_profile,
 )
-from gwm_model.tiff.pixels import TiffFrame, TooLargeError
-from gwm_model.tiff.reader import TiffReader
-from gwm_model.tiff.stream import TiffError
-from gwm_model.value_range import (
+from gwm_model.image_io.tiff.pixels import TiffFrame, TooLargeError
+from gwm_model.image_io.tiff.reader import TiffReader
+from gwm_model.image_io.tiff.stream import TiffError
+from gwm_model.image_io.value_range import (
     FAR_BEYOND,
     between,
     bulk_range,
@@ -37,6 +36,7 @@ from gwm_model.value_range import (
     values_of,
     with_objects,
 )
+from gwm_model.images import Image
 
 NOTES = logging.getLogger(__name__)
 """Gets a clause for the user wherever reading a file took a decision, such as which of its bands are colours."""
