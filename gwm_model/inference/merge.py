@@ -2,7 +2,7 @@
 
 Appearance decides which regions belong together (an exact normalised cut of the paper's affinity), and the image border
 decides which side is the background. Both decide for each image, or with `video_ids` for each video: images with the
-same id are then judged together, so that the frames of a video agree.
+same id are then judged together, so that the frames of a video agree. The axis V counts the videos, or else images.
 """
 
 import numpy as np
@@ -14,6 +14,7 @@ from torch import Tensor
 from gwm_model.config import MergeMethod
 
 MIN_AFFINITY = 1e-6
+"""The floor of two regions' affinity, as in the published code: a normalised cut needs positive weights."""
 EMPTY_AREA = 1e-4
 """A region below this fraction of the image's area does not count in the cut."""
 OBJECT_AREA = 1e-3
@@ -23,6 +24,7 @@ SPARSE = 0.5
 
 Regions of objects had 0 to 0.35, and all others 0.59 or more (12 videos, five U-Nets)."""
 MAX_REGIONS = 16
+"""All bipartitions are compared, and their number doubles with each region."""
 BORDER_PX = 2
 """Width of the strips along the image's four edges in which regions are compared."""
 BORDER_SHARE = 0.3
@@ -32,6 +34,7 @@ BORDER_WEIGHT = 2.0
 NO_OBJECT_COST = 10.0
 """The cost of a side that is too small for an object. It exceeds any other, so such a side is the last choice."""
 TIE = 1e-9
+"""Tolerance within which the two sides count as equal by a criterion of `choose_foreground`."""
 CUT_TIE = 1e-6
 """Tolerance within which two cut costs count as equal; float32 sums have rounding errors of this size."""
 FULL_MASK = 0.95
@@ -59,27 +62,34 @@ def merge_regions(
 ) -> Int64[Tensor, "B K"]:
     """Assigns each region to side 0 or 1, by the bipartition of lowest normalised cut; region 0 is always on side 0.
 
-    The affinity of two regions is the cosine of their descriptors (probability-weighted means of the features, which
-    may be on any grid), clamped from below at 1e-6. All bipartitions are compared, so the minimum is exact; of equal
-    ones the first in `bipartitions` is taken. A region of almost no area joins side 0 without weight.
+    The graph's weights are those of `region_affinity`, from features on any grid. All bipartitions are compared, so the
+    minimum is exact; of equal ones the first in `bipartitions` is taken. A region of almost no area joins side 0
+    without weight.
 
     The method `scikit_learn` is the spectral clustering of the published code: an approximation of the same cut, in
     which empty regions count. It needs scikit-learn.
     """
     splits = bipartitions(masks.shape[1], masks.device)
-    descriptors, area = _describe(masks, features)
-    group = _groups(video_ids)
-    descriptors, area = _pool(descriptors, group), _pool(area, group)
-    present = area > EMPTY_AREA
-    direction = descriptors / descriptors.norm(dim=-1, keepdim=True).clamp_min(1e-12)
-    affinity = (direction @ direction.transpose(1, 2)).clamp_min(MIN_AFFINITY)
+    descriptors, area = _describe_regions(masks, features)
+    videos = _video_indices(video_ids)
+    affinity = region_affinity(_video_means(descriptors, videos))
+    present = _video_means(area, videos) > EMPTY_AREA
     if method == "scikit_learn" and len(splits) > 1:
-        return _spread(_clustered(affinity), group)
+        return _per_image(_spectral_sides(affinity), videos)
     affinity = affinity * (present[:, :, None] & present[:, None, :])
     costs = normalized_cut(affinity, splits)
-    moves_empty = (splits[None].bool() & ~present[:, None, :]).any(-1)
-    costs = costs.masked_fill(moves_empty, torch.inf)
-    return _spread(splits[_first_minimum(costs)], group)
+    has_empty_on_side1 = (splits[None].bool() & ~present[:, None, :]).any(-1)
+    costs = costs.masked_fill(has_empty_on_side1, torch.inf)
+    return _per_image(splits[_first_minimum(costs)], videos)
+
+
+def region_affinity(descriptors: Float[Tensor, "V K C"]) -> Float[Tensor, "V K K"]:
+    """Returns the affinity of any two regions: the cosine of their descriptors, at least MIN_AFFINITY (Eq. 6).
+
+    A region's descriptor is the probability-weighted mean of its features, or their sum, which has the same cosine.
+    """
+    direction = descriptors / descriptors.norm(dim=-1, keepdim=True).clamp_min(1e-12)
+    return (direction @ direction.transpose(1, 2)).clamp_min(MIN_AFFINITY)
 
 
 def merge_by_patches(
@@ -93,15 +103,17 @@ def merge_by_patches(
     the image border, because two parts of a background, such as sky and ground, may differ more than the object does.
     """
     splits = bipartitions(masks.shape[1], masks.device)
-    shares = _on_patches(masks, features)
-    group = _groups(video_ids)
-    affinity = _pool((shares @ _patch_affinity(features) @ shares.mT).double(), group)
-    border = _pool(_border_share(masks), group)
-    area = _pool(shares.double().mean(2), group)
+    shares = _patch_shares(masks, features)
+    videos = _video_indices(video_ids)
+    affinity = _video_means((shares @ _patch_affinity(features) @ shares.mT).double(), videos)
+    border = _video_means(_border_share(masks), videos)
+    area = _video_means(shares.double().mean(2), videos)
 
-    costs = normalized_cut(affinity, splits) + BORDER_WEIGHT * _of_smaller_side(border, splits)
-    costs = costs.clamp_max(NO_OBJECT_COST) + NO_OBJECT_COST * (_of_smaller_side(area, splits) < OBJECT_AREA)
-    return _spread(splits[_first_minimum(costs)], group)
+    costs = normalized_cut(affinity, splits) + BORDER_WEIGHT * _smaller_side_sums(border, splits)
+    costs = costs.clamp_max(NO_OBJECT_COST)
+    has_tiny_side = _smaller_side_sums(area, splits) < OBJECT_AREA
+    costs = torch.where(has_tiny_side, costs + NO_OBJECT_COST, costs)
+    return _per_image(splits[_first_minimum(costs)], videos)
 
 
 def _patch_affinity(features: Float[Tensor, "B C h w"]) -> Float[Tensor, "B P P"]:
@@ -111,7 +123,7 @@ def _patch_affinity(features: Float[Tensor, "B C h w"]) -> Float[Tensor, "B P P"
     return (patches.mT @ patches).clamp_min_(0).square_()
 
 
-def _of_smaller_side(values: Float[Tensor, "V K"], splits: Int64[Tensor, "P K"]) -> Float[Tensor, "V P"]:
+def _smaller_side_sums(values: Float[Tensor, "V K"], splits: Int64[Tensor, "P K"]) -> Float[Tensor, "V P"]:
     """Returns, for each bipartition, the smaller of its two sides' sums of the regions' values."""
     side = splits.to(values.dtype)
     return torch.minimum(values @ side.T, values @ (1 - side).T)
@@ -132,7 +144,7 @@ def normalized_cut(affinity: Float[Tensor, "V K K"], splits: Int64[Tensor, "P K"
     return cost.where(valid, torch.inf)
 
 
-def _clustered(affinity: Float[Tensor, "V K K"]) -> Int64[Tensor, "V K"]:
+def _spectral_sides(affinity: Float[Tensor, "V K K"]) -> Int64[Tensor, "V K"]:
     """Splits the regions in two by spectral clustering, as the paper's code does; region 0 is on side 0."""
     from sklearn.cluster import SpectralClustering  # optional: an extra of the package
 
@@ -155,13 +167,15 @@ def choose_foreground(
     """
     side1 = foreground_probability(masks, labels, torch.ones_like(labels[:, 0])).double()
     total = masks.sum(1).double()
-    group = _groups(video_ids)
-    decided = _pool(_border_evidence(side1) - _border_evidence(total - side1), group)
-    decided = torch.where(decided.abs() > TIE, decided, 0)
-    first, second, third = decided.unbind(-1)
-    lead = torch.where(first != 0, first, torch.where(second != 0, second, third))
+    videos = _video_indices(video_ids)
+    # By how much side 1 leads side 0 in each criterion. The first that is no tie decides.
+    leads = _video_means(_border_evidence(side1) - _border_evidence(total - side1), videos)
+    leads = torch.where(leads.abs() > TIE, leads, 0)
+    by_covered_edges, by_strip_means, by_area = leads.unbind(-1)
+    tie_break = torch.where(by_strip_means != 0, by_strip_means, by_area)
+    lead = torch.where(by_covered_edges != 0, by_covered_edges, tie_break)
     background = (lead > 0).long()
-    return _spread(1 - background, group)
+    return _per_image(1 - background, videos)
 
 
 def merge_by_border(
@@ -175,12 +189,12 @@ def merge_by_border(
     the image, so that it is as dense in the strip of 2 px along the border as anywhere else. Where no region stays away
     from the border, `labels` from `merge_regions` are returned.
     """
-    group = _groups(video_ids)
-    border = _border_share(masks)
-    image = masks.double().mean((2, 3))
-    border, image = _pool(border, group), _pool(image, group)
-    is_away = _spread(((border < SPARSE * image) & (image > OBJECT_AREA)).long(), group)
-    return torch.where(is_away.any(1, keepdim=True), is_away, labels)
+    videos = _video_indices(video_ids)
+    border = _video_means(_border_share(masks), videos)
+    area = _video_means(masks.double().mean((2, 3)), videos)
+    stays_away = (border < SPARSE * area) & (area > OBJECT_AREA)
+    border_labels = _per_image(stays_away.long(), videos)
+    return torch.where(border_labels.any(1, keepdim=True), border_labels, labels)
 
 
 def foreground_probability(
@@ -191,32 +205,31 @@ def foreground_probability(
     return torch.einsum("bk,bkhw->bhw", member, masks)
 
 
-def _describe(
+def _describe_regions(
     masks: Float[Tensor, "B K H W"], features: Float[Tensor, "B C h w"]
 ) -> tuple[Float[Tensor, "B K C"], Float[Tensor, "B K"]]:
     """Returns each region's probability-weighted feature sum and its area fraction, in float64.
 
     The sums themselves are taken in float32: in float64 they are nearly all of the time that merging takes.
     """
-    weights = _on_patches(masks, features)
+    weights = _patch_shares(masks, features)
     sums = weights @ features.float().flatten(2).transpose(1, 2)
     return sums.double(), weights.double().mean(-1)
 
 
-def _on_patches(
+def _patch_shares(
     masks: Float[Tensor, "B K H W"], features: Float[Tensor, "B C h w"]
 ) -> Float[Tensor, "B K P"]:
     """Returns each region's share of each patch of a feature map."""
-    rows, columns = (
-        _pooling_matrix(size, cells, masks.device)
-        for size, cells in zip(masks.shape[-2:], features.shape[-2:], strict=True)
-    )
+    rows = _pooling_matrix(masks.shape[-2], features.shape[-2], masks.device)
+    columns = _pooling_matrix(masks.shape[-1], features.shape[-1], masks.device)
     return (rows.T @ masks.float() @ columns).flatten(2)  # adaptive_avg_pool2d, in half of its time
 
 
 def _pooling_matrix(size: int, cells: int, device: torch.device) -> Float[Tensor, "size cells"]:
-    """Adaptive average pooling as a matrix; torch's own cannot be exported with dynamic sizes."""
-    pixel, cell = torch.arange(size, device=device)[:, None], torch.arange(cells, device=device)
+    """Returns adaptive average pooling as a matrix; torch's own cannot be exported with dynamic sizes."""
+    pixel = torch.arange(size, device=device)[:, None]
+    cell = torch.arange(cells, device=device)
     overlaps = (((pixel + 1) * cells > cell * size) & (pixel * cells < (cell + 1) * size)).float()
     return overlaps / overlaps.sum(0)
 
@@ -234,26 +247,31 @@ def _border_share(masks: Float[Tensor, "B K H W"]) -> Float[Tensor, "B K"]:
 
 
 def _border_strips(maps: Float[Tensor, "*B H W"]) -> tuple[Tensor, ...]:
-    n = BORDER_PX
-    return maps[..., :n, :], maps[..., -n:, :], maps[..., :n], maps[..., -n:]
+    """Returns the strips along the top, bottom, left and right edges of maps."""
+    return maps[..., :BORDER_PX, :], maps[..., -BORDER_PX:, :], maps[..., :BORDER_PX], maps[..., -BORDER_PX:]
 
 
-def _groups(video_ids: Int64[Tensor, " B"] | None) -> Int64[Tensor, " B"] | None:
+def _video_indices(video_ids: Int64[Tensor, " B"] | None) -> Int64[Tensor, " B"] | None:
     """Renumbers video ids from 0; returns None if each image is decided on its own."""
     return None if video_ids is None else torch.unique(video_ids, return_inverse=True)[1]
 
 
-def _pool(values: Float[Tensor, "B *rest"], group: Int64[Tensor, " B"] | None) -> Float[Tensor, "V *rest"]:
-    """Averages values over the images of each group, by a matrix product so that the summation order is fixed."""
-    if group is None:
+def _video_means(
+    values: Float[Tensor, "B *rest"], videos: Int64[Tensor, " B"] | None
+) -> Float[Tensor, "V *rest"]:
+    """Averages values over the images of each video, by a matrix product so that the summation order is fixed."""
+    if videos is None:
         return values
-    member = F.one_hot(group).to(values)
-    return ((member / member.sum(0)).T @ values.flatten(1)).view(-1, *values.shape[1:])
+    member = F.one_hot(videos).to(values)
+    weights = member / member.sum(0)
+    return (weights.T @ values.flatten(1)).view(-1, *values.shape[1:])
 
 
-def _spread(decided: Int64[Tensor, "V *rest"], group: Int64[Tensor, " B"] | None) -> Int64[Tensor, "B *rest"]:
+def _per_image(
+    values: Int64[Tensor, "V *rest"], videos: Int64[Tensor, " B"] | None
+) -> Int64[Tensor, "B *rest"]:
     """Copies each video's value, such as which regions are foreground, to all images of that video."""
-    return decided if group is None else decided[group]
+    return values if videos is None else values[videos]
 
 
 def _first_minimum(costs: Float[Tensor, "V P"]) -> Int64[Tensor, " V"]:

@@ -8,10 +8,11 @@ A detector's objects are decoded, and their union is the mask. A predicted foreg
 4. It is enlarged to the original size, and thresholded at one half.
 
 `RefineConfig` has a switch for each step. After the mask refiner (`decoder.py`), only the last one is left.
+The guided filter is the default for step 1, because it gains more than the CRF, in a twentieth of the time.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 
 import cv2
@@ -30,8 +31,12 @@ from gwm_model.postprocessing.components import MIN_AREA
 from gwm_model.postprocessing.sam import QUICK_SIDE_PX, load_sam
 from gwm_model.postprocessing.upsampling import upsample
 
-SURE, POSSIBLE = 0.8, 0.2
-"""The probabilities above which `quality_of` counts a pixel as surely, and as possibly, part of the object."""
+SURE = 0.8
+"""The probability above which `quality_of` counts a pixel as surely part of the object."""
+POSSIBLE = 0.2
+"""The probability above which it counts a pixel as possibly part of the object."""
+NEAR_WINDOW_CELLS = 9
+"""A cell is near a region of interest if a square of this width around it touches the region."""
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -95,14 +100,15 @@ class Prediction:
         """The number of each object's class, as in the examples' file; None for a model without classes."""
         if not self.classes:
             return None
-        return np.array([found.category.id for found in self.instances or () if found.category], np.int64)
+        ids = [instance.category.id for instance in self.instances or () if instance.category]
+        return np.array(ids, np.int64)
 
     @property
     def class_names(self) -> list[str] | None:
         """The name of each object's class; None for a model without classes."""
         if not self.classes:
             return None
-        return [found.category.name for found in self.instances or () if found.category]
+        return [instance.category.name for instance in self.instances or () if instance.category]
 
     def __repr__(self) -> str:
         height, width = self.mask.shape
@@ -135,39 +141,79 @@ def postprocess(
     if isinstance(output, DetectorOutput):
         request = DecodingRequest(size_px=size_px, within=within, min_confidence=min_confidence)
         return _union_of_objects(output, request, with_regions=with_regions)
-    is_read = config.needs_image and (with_regions or output.raw_objects is not None or not output.is_refined)
-    pixels, coarse = as_pixels(image) if image is not None and is_read else None, output.probability.cpu()
-    refined = (
-        coarse.numpy() if output.is_refined else _refined(only_near(coarse, within), pixels, config, device)
-    )
-    probability, regions, instances = _enlarged(refined, size_px), None, None
-    if output.raw_objects is not None:
-        lowest = min(min_confidence, MIN_CONFIDENCE) if output.tiles > 1 else min_confidence
-        sam = load_sam(device, QUICK_SIDE_PX) if config.method == "sam2" else None
-        request = DecodingRequest(
-            size_px=size_px, image=pixels, within=within, min_confidence=lowest, sam=sam
-        )
-        instances = output.raw_objects.decode(request)
-    if instances and output.tiles > 1:  # the mask gains the small objects, whatever `min_confidence` is
-        for each in instances:
-            probability[each.place][each.mask & (each.confidence >= MIN_CONFIDENCE)] = 1.0
+    pixels = None
+    if image is not None and _reads_image(output, config, with_regions=with_regions):
+        pixels = as_pixels(image)
+    request = DecodingRequest(size_px=size_px, image=pixels, within=within, min_confidence=min_confidence)
+    return _foreground_prediction(output, request, config, device, with_regions=with_regions)
+
+
+def _reads_image(output: NetworkOutput, config: RefineConfig, *, with_regions: bool) -> bool:
+    """Returns whether anything is left to fit to the image's edges: the probability, the regions, or objects."""
+    return config.needs_image and (not output.is_refined or with_regions or output.raw_objects is not None)
+
+
+def _foreground_prediction(
+    output: NetworkOutput, request: DecodingRequest, config: RefineConfig, device: str, *, with_regions: bool
+) -> Prediction:
+    """Returns the mask of a predicted foreground, with the instance head's objects if that has run."""
+    coarse = output.probability.cpu()
+    if output.is_refined:
+        refined = coarse.numpy()
+    else:
+        refined = _refined(only_near(coarse, request.within), request.image, config, device)
+    probability = _enlarged(refined, request.size_px)
+
+    instances = _decode_instances(output, request, config, device)
+    if instances and output.tiles > 1:
+        _paint_confident_objects(probability, instances)  # the mask gains the small objects of the tiles
         refined = probability
-    if within is not None:
-        probability, refined = probability * within, refined * resize_map(within, refined.shape)
-    if with_regions:
-        regions = np.stack(
-            [_enlarged(each, size_px) for each in upsample(output.regions.cpu(), pixels, config).numpy()]
-        )
-    score = None if output.object_score is None else float(output.object_score)
+    if instances:
+        instances = [instance for instance in instances if instance.confidence >= request.min_confidence]
+    if request.within is not None:
+        probability = probability * request.within
+        refined = refined * resize_map(request.within, refined.shape)
+    regions = _enlarged_regions(output, request, config) if with_regions else None
     return Prediction(
         probability > 0.5,
         quality_of(probability),
         small_probability=refined,
         regions=regions,
-        object_score=score,
+        object_score=None if output.object_score is None else float(output.object_score),
         min_area=MIN_AREA / output.tiles**2,
-        instances=instances and [each for each in instances if each.confidence >= min_confidence],
+        instances=instances,
     )
+
+
+def _decode_instances(
+    output: NetworkOutput, request: DecodingRequest, config: RefineConfig, device: str
+) -> list[Instance] | None:
+    """Returns the instance head's objects, or None if it has not run.
+
+    With tiles, they include all from MIN_CONFIDENCE on, so that the mask does not depend on the user's threshold.
+    """
+    if output.raw_objects is None:
+        return None
+    if output.tiles > 1:
+        request = replace(request, min_confidence=min(request.min_confidence, MIN_CONFIDENCE))
+    if config.method == "sam2":
+        request = replace(request, sam=load_sam(device, QUICK_SIDE_PX))
+    return output.raw_objects.decode(request)
+
+
+def _paint_confident_objects(probability: Float[np.ndarray, "H W"], instances: Sequence[Instance]) -> None:
+    """Sets the probability to 1, in place, on the objects that have at least MIN_CONFIDENCE."""
+    for instance in instances:
+        if instance.confidence >= MIN_CONFIDENCE:
+            probability[instance.place][instance.mask] = 1.0
+
+
+def _enlarged_regions(
+    output: NetworkOutput, request: DecodingRequest, config: RefineConfig
+) -> Float[np.ndarray, "K H W"]:
+    """Returns the probabilities of the K regions at the image's size."""
+    upsampled = upsample(output.regions.cpu(), request.image, config).numpy()
+    return np.stack([_enlarged(region, request.size_px) for region in upsampled])
 
 
 def _union_of_objects(output: DetectorOutput, request: DecodingRequest, *, with_regions: bool) -> Prediction:
@@ -185,13 +231,15 @@ def only_near(coarse: Float[Tensor, "h w"], within: Bool[np.ndarray, "H W"] | No
     """Zeroes the probability far outside the region of interest `within`, so that objects there have no influence."""
     if within is None:
         return coarse
-    near = cv2.dilate(resize_map(within, coarse.shape), np.ones((9, 9), np.uint8)) > 0
+    window = np.ones((NEAR_WINDOW_CELLS, NEAR_WINDOW_CELLS), np.uint8)
+    near = cv2.dilate(resize_map(within, coarse.shape), window) > 0
     return coarse * torch.from_numpy(near).to(coarse.device)
 
 
 def _refined(
     coarse: Float[Tensor, "h w"], pixels: Image | None, config: RefineConfig, device: str
 ) -> Float[np.ndarray, "H W"]:
+    """Fits a coarse probability to the downscaled image: by upsampling, the graph cut, and optionally SAM 2."""
     sides = [1 - coarse, coarse] if config.method == "crf" else [coarse]
     refined = np.asarray(upsample(torch.stack(sides), pixels, config)[-1].numpy())
     if pixels is not None:
@@ -206,9 +254,12 @@ def quality_of(probability: Float[np.ndarray, "H W"]) -> float:
 
     It falls to 0 as the mask goes from covering half of the image's border to covering all of it.
     """
-    sure, possible = (int(np.count_nonzero(probability > least)) for least in (SURE, POSSIBLE))
+    num_sure = int(np.count_nonzero(probability > SURE))
+    num_possible = int(np.count_nonzero(probability > POSSIBLE))
+    sharpness = num_sure / max(1, num_possible)
     border = np.concatenate([probability[0], probability[-1], probability[:, 0], probability[:, -1]]) > 0.5
-    return sure / max(1, possible) * min(1.0, 2 * float(1 - border.mean()))
+    free_border_share = float(1 - border.mean())
+    return sharpness * min(1.0, 2 * free_border_share)
 
 
 def _enlarged(probability: Float[np.ndarray, "h w"], size_px: tuple[int, int]) -> Float[np.ndarray, "H W"]:

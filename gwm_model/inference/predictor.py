@@ -7,7 +7,6 @@ network on a batch, and `postprocess` turns each output into a mask and objects 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, fields, replace
-from functools import partial
 from typing import Any, Literal, Self
 
 import numpy as np
@@ -69,9 +68,20 @@ class Predictor(ABC):
 
     def segment(self, images: Sequence[Downscaled], sizes_px: Sequence[tuple[int, int]]) -> list[Prediction]:
         """Calls `predict` and `postprocess` on still images, given downscaled and with their original sizes."""
-        outputs = zip(self.predict(images), sizes_px, images, strict=True)
-        finish = partial(postprocess, device=str(self.device), min_confidence=self.min_confidence)
-        return [*on_all_cores(lambda each: finish(*each, self.refine), outputs)]
+
+        def finish(item: tuple[ModelOutput, tuple[int, int], Downscaled]) -> Prediction:
+            output, size_px, image = item
+            return postprocess(
+                output,
+                size_px,
+                image,
+                self.refine,
+                device=str(self.device),
+                min_confidence=self.min_confidence,
+            )
+
+        outputs = self.predict(images)
+        return list(on_all_cores(finish, zip(outputs, sizes_px, images, strict=True)))
 
     def with_options(self, **options: Any) -> Self:
         """Returns a copy with these options. It ignores those for which its class has no field."""
@@ -174,10 +184,13 @@ class VideoPredictor(Predictor):
 
     def segment_frames(self, images: Sequence[Downscaled], size_px: tuple[int, int]) -> list[Prediction]:
         """Calls `predict` and `postprocess` on video frames; only for models that need no anchor frames."""
-        outputs = zip(
-            self.predict(images, decision=VideoDecision.second_region(self.device)), images, strict=True
-        )
-        return [*on_all_cores(lambda each: postprocess(each[0], size_px, each[1], self.refine), outputs)]
+
+        def finish(item: tuple[NetworkOutput, Downscaled]) -> Prediction:
+            output, image = item
+            return postprocess(output, size_px, image, self.refine)
+
+        outputs = self.predict(images, decision=VideoDecision.second_region(self.device))
+        return list(on_all_cores(finish, zip(outputs, images, strict=True)))
 
 
 def default_batch_size(device: torch.device | str) -> int:

@@ -10,13 +10,18 @@ To take the lowest cut of all splits, stray or not, is worse: it may run between
 fence before them. After a change of this rule, compare several random choices of the 64 frames that fit `Appearance`:
 with a single choice, a failure can stay hidden.
 
-G graphs are split at once, each of P patches: the images of a batch, or the frames of one video together.
+A still image needs only `drop_stray_parts`. In a video, `find_stray_parts` looks at sample frames of a shot, and
+`drop_known_stray_parts` applies its result to every frame.
+
+G graphs are split at once, each of P patches: the images of a batch, or the frames of one video together. N of the
+patches are the object's, and L is the number of candidate splits.
 """
 
+import math
 from dataclasses import dataclass
 
 import torch
-from jaxtyping import Bool, Float
+from jaxtyping import Bool, Float, Int64
 from torch import Tensor
 from torch.nn import functional as F
 
@@ -27,6 +32,7 @@ MAX_PATCHES = 4096
 FEWEST_PATCHES = 8
 """An object of fewer patches is not split."""
 MAX_SPLITS = 4
+"""How often an object may lose a stray half and be split again."""
 EXCHANGES = 5
 """Rounds in which patches may change sides; after that, hardly one does."""
 STRAY_RATIO = 2.4
@@ -59,29 +65,28 @@ def find_stray_parts(
     masks: Float[Tensor, "B H W"], features: Float[Tensor, "B C h w"], appearance: Appearance
 ) -> StrayParts | None:
     """Finds patches that move with a video's object but look like background, such as a wave; None if none do."""
-    patches, in_mask, border = _thinned(
-        unit_patches(appearance(features)).flatten(0, 1)[None],
-        _fractions(masks, features).flatten()[None] > 0.5,
-        features,
-    )
-    stray = _stray(patches, in_mask, border)
+    # The patches of all frames form one graph.
+    patches = unit_patches(appearance(features)).flatten(0, 1)[None]
+    in_mask = _covered_patches(masks, features).flatten()[None]
+    sample, border = _sample_patches(patches.shape[1], features)
+    patches = patches[:, sample]
+    in_mask = in_mask[:, sample]
+    stray = _stray_patches(patches, in_mask, border)
     kept = in_mask & ~stray
     return StrayParts(patches[kept], patches[stray], appearance) if stray.any() else None
 
 
-def remove_stray_parts(
+def drop_known_stray_parts(
     masks: Float[Tensor, "B H W"], features: Float[Tensor, "B C h w"], parts: StrayParts
 ) -> Float[Tensor, "B H W"]:
-    """Suppresses stray parts, by multiplying the object's probability by a² / (a² + b²) in every patch.
-
-    a and b are how much the patch looks like the object and like its stray parts: mean affinity with its 64 nearest.
-    """
+    """Returns the object's probability in frames of a video, lowered on patches that look like its stray `parts`."""
     patches = unit_patches(parts.appearance(features))
-    to_object, to_stray = (
-        _nearest(affinity_of(patches, some), torch.ones(1, len(some), dtype=torch.bool, device=some.device))
-        for some in (parts.object_patches, parts.stray_patches)
-    )
-    return _less_likely(masks, features, to_object, to_stray)
+
+    def likeness_to(examples: Float[Tensor, "N C"]) -> Float[Tensor, "B P"]:
+        all_examples = torch.ones(1, len(examples), dtype=torch.bool, device=examples.device)
+        return _nearest_affinity(affinity_of(patches, examples), all_examples)
+
+    return _suppressed(masks, features, likeness_to(parts.object_patches), likeness_to(parts.stray_patches))
 
 
 def drop_stray_parts(
@@ -89,34 +94,44 @@ def drop_stray_parts(
 ) -> Float[Tensor, "B H W"]:
     """Returns each image's object probability, lowered on parts that look like background, such as a bow wave."""
     patches = unit_patches(appearance(features))
-    some, in_mask, border = _thinned(patches, _fractions(masks, features) > 0.5, features)
-    stray = _stray(some, in_mask, border)
-    of = stray.any(1).nonzero()[:, 0]
-    if not len(of):
+    sample, border = _sample_patches(patches.shape[1], features)
+    sampled_patches = patches[:, sample]
+    in_mask = _covered_patches(masks, features)[:, sample]
+    stray = _stray_patches(sampled_patches, in_mask, border)
+    affected = stray.any(1).nonzero()[:, 0]  # the images that have stray parts
+    if not len(affected):
         return masks
-    affinity = affinity_of(patches[of], some[of])
-    to_object, to_stray = (_nearest(affinity, member[of]) for member in (in_mask & ~stray, stray))
-    left = masks.clone()
-    left[of] = _less_likely(masks[of], features[of], to_object, to_stray)
-    return left
+    kept = in_mask & ~stray
+    affinity = affinity_of(patches[affected], sampled_patches[affected])
+    to_object = _nearest_affinity(affinity, kept[affected])
+    to_stray = _nearest_affinity(affinity, stray[affected])
+    cleaned = masks.clone()
+    cleaned[affected] = _suppressed(masks[affected], features[affected], to_object, to_stray)
+    return cleaned
 
 
-def _less_likely(
+def _suppressed(
     masks: Float[Tensor, "B H W"],
     features: Float[Tensor, "B C h w"],
     to_object: Float[Tensor, "B P"],
     to_stray: Float[Tensor, "B P"],
 ) -> Float[Tensor, "B H W"]:
-    to_object, to_stray = to_object.square(), to_stray.square()
-    likely = to_object / (to_object + to_stray).clamp_min(1e-9)
-    likely = likely.where(to_object + to_stray > 0, 1.0)
-    on_patches = likely.view(len(masks), 1, *features.shape[-2:])
+    """Multiplies the object's probability by a² / (a² + b²) in every patch.
+
+    a and b are `to_object` and `to_stray`: how much the patch looks like the object, and like its stray parts.
+    """
+    object_weight = to_object.square()
+    total_weight = object_weight + to_stray.square()
+    factor = object_weight / total_weight.clamp_min(1e-9)
+    factor = factor.where(total_weight > 0, 1.0)
+    on_patches = factor.view(len(masks), 1, *features.shape[-2:])
     return masks * F.interpolate(on_patches, masks.shape[-2:], mode="bilinear")[:, 0]
 
 
-def _stray(
+def _stray_patches(
     patches: Float[Tensor, "G P C"], in_mask: Bool[Tensor, "G P"], border: Float[Tensor, " P"]
 ) -> Bool[Tensor, "G P"]:
+    """Marks the object's stray patches, by splitting off one stray half after another."""
     kept = in_mask.clone()
     for _ in range(MAX_SPLITS):
         stray = _stray_half(patches, kept, border)
@@ -132,34 +147,71 @@ def _stray_half(
     """Splits the object's patches (`kept`) in two; returns the half, if any, that looks like the background."""
     stray = torch.zeros_like(kept)
     count = kept.sum(1)
-    graphs = ((count >= FEWEST_PATCHES) & (count < kept.shape[1])).nonzero()[:, 0]
+    has_background = count < kept.shape[1]
+    graphs = ((count >= FEWEST_PATCHES) & has_background).nonzero()[:, 0]
     if not len(graphs):
         return stray
-    patches, kept, count = patches[graphs], kept[graphs], count[graphs]
-    indices = kept.long().argsort(dim=1, descending=True, stable=True)[:, : int(count.max())]
+    patches = patches[graphs]
+    kept = kept[graphs]
+
+    # Each object's patches come first. Smaller objects are padded to the largest, with patches that are not `present`.
+    max_count = int(count[graphs].max())
+    indices = kept.long().argsort(dim=1, descending=True, stable=True)[:, :max_count]
     present = kept.gather(1, indices)
-    inside = patches.gather(1, indices[..., None].expand(-1, -1, patches.shape[2]))
-    affinity = affinity_of(inside, inside) * (present[:, :, None] & present[:, None])
-    outside = (~kept)[:, None].to(affinity.dtype)
-    to_background = outside @ affinity_of(patches, inside) / outside.sum(2, keepdim=True)
+    object_patches = patches.gather(1, indices[..., None].expand(-1, -1, patches.shape[2]))
+
+    affinity = affinity_of(object_patches, object_patches) * (present[:, :, None] & present[:, None])
+    background = (~kept)[:, None].to(affinity.dtype)
+    to_background = background @ affinity_of(patches, object_patches) / background.sum(2, keepdim=True)
+    halves = _candidate_halves(affinity, to_background, present)
+    chosen = _best_stray_half(halves, affinity, to_background, border[indices], border.mean())
+    stray[graphs] = torch.zeros_like(kept).scatter_(1, indices, chosen)
+    return stray
+
+
+def _candidate_halves(
+    affinity: Float[Tensor, "G N N"], to_background: Float[Tensor, "G 1 N"], present: Bool[Tensor, "G N"]
+) -> Bool[Tensor, "2 G L N"]:
+    """Returns both halves of each candidate split, which divides patches by their affinity with the background."""
     # The mean over the patches that look alike, so that parts stay whole.
     order = (affinity @ to_background.mT)[..., 0] / affinity.sum(2).clamp_min(1e-6)
     sides = improved_cuts(sides_along(order, present), affinity)
-    halves = torch.stack([sides, present[:, None] & ~sides])
+    return torch.stack([sides, present[:, None] & ~sides])
+
+
+def _best_stray_half(
+    halves: Bool[Tensor, "2 G L N"],
+    affinity: Float[Tensor, "G N N"],
+    to_background: Float[Tensor, "G 1 N"],
+    on_border: Float[Tensor, "G N"],
+    image_border_share: Float[Tensor, ""],
+) -> Bool[Tensor, "G N"]:
+    """Returns the stray half with the lowest normalised cut in each graph; it is empty if no half is stray.
+
+    Args:
+        halves: both halves of each candidate split.
+        affinity: the affinities between the object's patches.
+        to_background: each patch's mean affinity with the background.
+        on_border: 1 for the patches on the image's border, and 0 for the others.
+        image_border_share: the fraction of all the image's patches that are on its border.
+    """
     member = halves.to(affinity.dtype)
     size = member.sum(3)
-    between = ((member[0] @ affinity) * member[1]).sum(2) / size.prod(0)
-    likeness = (member * to_background).sum(3) / size
-    others = (between + LEAST_AFFINITY) * (likeness.amin(0) + LEAST_AFFINITY)
-    on_border = (member * border[indices][:, None]).sum(3) / size / border.mean()
-    of_rest, of_half = on_border.gather(0, likeness.argsort(0))
-    ratio = torch.where((of_half > 1) & (of_rest < OFF_BORDER), BORDER_RATIO, STRAY_RATIO)
-    is_stray = likeness.amax(0) > ratio * others.sqrt()
-    cost, best = cut_costs(sides, affinity).where(is_stray, torch.inf).min(1)
-    graph = torch.arange(len(graphs), device=graphs.device)
-    chosen = halves[likeness.argmax(0)[graph, best], graph, best] & cost.isfinite()[:, None]
-    stray[graphs] = torch.zeros_like(kept).scatter_(1, indices, chosen)
-    return stray
+    between_halves = ((member[0] @ affinity) * member[1]).sum(2) / size.prod(0)
+    like_background = (member * to_background).sum(3) / size
+
+    # The suspect is the half that is more like the background.
+    border_contact = (member * on_border[:, None]).sum(3) / size / image_border_share
+    rest_contact, suspect_contact = border_contact.gather(0, like_background.argsort(0))
+    is_alone_on_border = (suspect_contact > 1) & (rest_contact < OFF_BORDER)
+    min_ratio = torch.where(is_alone_on_border, BORDER_RATIO, STRAY_RATIO)
+    other_pairs = (between_halves + LEAST_AFFINITY) * (like_background.amin(0) + LEAST_AFFINITY)
+    is_stray = like_background.amax(0) > min_ratio * other_pairs.sqrt()
+
+    cost, best_split = cut_costs(halves[0], affinity).where(is_stray, torch.inf).min(1)
+    graphs = torch.arange(len(affinity), device=affinity.device)
+    suspect = like_background.argmax(0)[graphs, best_split]
+    return halves[suspect, graphs, best_split] & cost.isfinite()[:, None]
 
 
 def border_of(features: Float[Tensor, "B C h w"]) -> Float[Tensor, " P"]:
@@ -181,7 +233,8 @@ def sides_along(order: Float[Tensor, "G N"], present: Bool[Tensor, "G N"]) -> Bo
 
 def cut_costs(sides: Bool[Tensor, "G L N"], affinity: Float[Tensor, "G N N"]) -> Float[Tensor, "G L"]:
     """Returns the normalised cut between each side and the other nodes; infinite where one of the two is empty."""
-    degree, member = affinity.sum(2)[:, None], sides.to(affinity.dtype)
+    degree = affinity.sum(2)[:, None]
+    member = sides.to(affinity.dtype)
     others = 1 - member
     cut = ((member @ affinity) * others).sum(2)
     return (cut / (member * degree).sum(2) + cut / (others * degree).sum(2)).nan_to_num(torch.inf)
@@ -206,23 +259,32 @@ def improved_cuts(sides: Bool[Tensor, "G L N"], affinity: Float[Tensor, "G N N"]
     return sides
 
 
-def _thinned(
-    patches: Float[Tensor, "G P C"], in_mask: Bool[Tensor, "G P"], features: Float[Tensor, "B C h w"]
-) -> tuple[Float[Tensor, "G N C"], Bool[Tensor, "G N"], Float[Tensor, " N"]]:
-    """Subsamples patches with their mask and border flags, along diagonals because columns could miss a border."""
-    step, width = -(-patches.shape[1] // MAX_PATCHES), features.shape[3]
-    indices = torch.arange(patches.shape[1], device=patches.device)
-    some, border = indices[(indices % width - indices // width) % step == 0], border_of(features)
-    return patches[:, some], in_mask[:, some], border[some % len(border)]
+def _sample_patches(
+    num_patches: int, features: Float[Tensor, "B C h w"]
+) -> tuple[Int64[Tensor, " S"], Float[Tensor, " S"]]:
+    """Chooses at most about MAX_PATCHES of a graph's patches; returns their indices, and which are on the border.
+
+    They lie along diagonals of the feature maps, because columns could miss a border.
+    """
+    step = math.ceil(num_patches / MAX_PATCHES)
+    indices = torch.arange(num_patches, device=features.device)
+    rows = indices // features.shape[3]
+    columns = indices % features.shape[3]
+    sample = indices[(columns - rows) % step == 0]
+    border = border_of(features)
+    return sample, border[sample % len(border)]
 
 
-def _fractions(masks: Float[Tensor, "B H W"], features: Float[Tensor, "B C h w"]) -> Float[Tensor, "B P"]:
-    """Returns the fraction of each patch that the object covers."""
+def _covered_patches(
+    masks: Float[Tensor, "B H W"], features: Float[Tensor, "B C h w"]
+) -> Bool[Tensor, "B P"]:
+    """Marks the patches of which the object covers more than half."""
     grid = (features.shape[-2], features.shape[-1])
-    return F.adaptive_avg_pool2d(masks[:, None].float(), grid).flatten(1)
+    return F.adaptive_avg_pool2d(masks[:, None].float(), grid).flatten(1) > 0.5
 
 
-def _nearest(affinity: Float[Tensor, "B P N"], member: Bool[Tensor, "#B N"]) -> Float[Tensor, "B P"]:
+def _nearest_affinity(affinity: Float[Tensor, "B P N"], member: Bool[Tensor, "#B N"]) -> Float[Tensor, "B P"]:
     """Returns every patch's mean affinity with its 64 most similar members, or with all if there are fewer."""
-    most = affinity.where(member[:, None], 0.0).topk(min(NEIGHBOURS, affinity.shape[2]), dim=2).values
-    return most.sum(2) / member.sum(1, keepdim=True).clamp(1, NEIGHBOURS)
+    num_neighbours = min(NEIGHBOURS, affinity.shape[2])
+    highest = affinity.where(member[:, None], 0.0).topk(num_neighbours, dim=2).values
+    return highest.sum(2) / member.sum(1, keepdim=True).clamp(1, NEIGHBOURS)

@@ -21,6 +21,8 @@ from gwm_model.postprocessing.boxes import Window, pixels_of
 
 MIN_SCORED_OBJECTNESS = 0.2
 """Only the cells of tiles with a higher objectness count for an image's `object_score`."""
+MIN_TILE_SCORE = IMAGE_GATE[0]
+"""A tile with a lower `object_score` shows no trained object, and adds nothing to the mask."""
 
 
 @torch.no_grad()
@@ -33,7 +35,7 @@ def tiled_views(
     """Runs the instance head on the joined features of each image's tiles, which have this height and width."""
     order = sorted(range(len(images)), key=tile_sizes.__getitem__)  # tiles of one shape share batches
     features = extractor.of_tiles(TiledImage.of(images[index], tile_sizes[index], tiles) for index in order)
-    cells = to_cpu([extractor.segmenter.instance_cells([of_image[None]])[0] for of_image in features])
+    cells = to_cpu([extractor.segmenter.instance_cells([feature_map[None]])[0] for feature_map in features])
     by_index = dict(zip(order, cells, strict=True))
     return [HeadView.of(by_index[index].numpy()) for index in range(len(images))]
 
@@ -50,9 +52,10 @@ def with_tiled_view(whole: NetworkOutput, view: HeadView, tiles: int) -> Network
 
 
 def tile_windows(tiles: int) -> list[Window]:
-    """The windows of `tiles` x `tiles` overlapping tiles, row by row."""
+    """Returns the windows of `tiles` x `tiles` overlapping tiles, row by row."""
     side = 1 / tile_zoom(tiles)
-    starts, stops = np.linspace(0, 1 - side, tiles).tolist(), np.linspace(side, 1, tiles).tolist()
+    starts = np.linspace(0, 1 - side, tiles).tolist()
+    stops = np.linspace(side, 1, tiles).tolist()
     spans = [*zip(starts, stops, strict=True)]
     return [(left, top, right, bottom) for top, bottom in spans for left, right in spans]
 
@@ -63,24 +66,28 @@ def tiles_of(image: Downscaled, tiles: int) -> list[Image]:
     return [np.ascontiguousarray(pixels[pixels_of(window, pixels.shape)]) for window in tile_windows(tiles)]
 
 
-def with_tiled_masks(whole: NetworkOutput, of_tiles: Sequence[NetworkOutput], tiles: int) -> NetworkOutput:
+def with_tiled_masks(
+    whole: NetworkOutput, tile_outputs: Sequence[NetworkOutput], tiles: int
+) -> NetworkOutput:
     """For a model without an instance head, adds each component that lies wholly inside a tile to an image's mask."""
     scale = tile_zoom(tiles)
     probability = cv2.resize(whole.probability.numpy(), None, fx=scale, fy=scale)
     score = whole.object_score
-    for window, output in zip(tile_windows(tiles), of_tiles, strict=True):
-        if output.object_score is None or output.object_score >= IMAGE_GATE[0]:
-            part = probability[pixels_of(window, probability.shape)]
-            found = _uncut(cv2.resize(output.probability.numpy(), part.shape[::-1]), window)
-            np.maximum(part, found, out=part)
-            if score is not None and output.object_score is not None and found.any():
-                score = score.maximum(output.object_score)
+    for window, tile in zip(tile_windows(tiles), tile_outputs, strict=True):
+        if tile.object_score is None or tile.object_score >= MIN_TILE_SCORE:
+            in_window = probability[pixels_of(window, probability.shape)]
+            tile_probability = cv2.resize(tile.probability.numpy(), in_window.shape[::-1])
+            tile_probability = _uncut_components(tile_probability, window)
+            np.maximum(in_window, tile_probability, out=in_window)
+            if score is not None and tile.object_score is not None and tile_probability.any():
+                score = score.maximum(tile.object_score)
     return replace(whole, probability=torch.from_numpy(probability), tiles=tiles, object_score=score)
 
 
-def _uncut(probability: np.ndarray, window: Window) -> np.ndarray:
+def _uncut_components(probability: np.ndarray, window: Window) -> np.ndarray:
     """Keeps a tile's probability only on the components that touch none of its edges inside the image."""
     _, labels = cv2.connectedComponents((probability > 0.5).view(np.uint8))
-    edges = labels[:, 0], labels[0], labels[:, -1], labels[-1]
-    cut = np.concatenate([[0], *(edge for edge, side in zip(edges, window, strict=True) if 0 < side < 1)])
-    return np.where(np.isin(labels, cut), 0, probability)
+    edges = labels[:, 0], labels[0], labels[:, -1], labels[-1]  # left, top, right, bottom, as in a window
+    inner_edges = [edge for edge, position in zip(edges, window, strict=True) if 0 < position < 1]
+    dropped_labels = np.concatenate([[0], *inner_edges])  # 0 is the background
+    return np.where(np.isin(labels, dropped_labels), 0, probability)

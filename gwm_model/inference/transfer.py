@@ -13,23 +13,23 @@ def to_cpu(tensors: Sequence[Tensor]) -> list[Tensor]:
     """Moves tensors of one dtype and any shapes to the CPU in a single copy, because each copy waits for the GPU."""
     if not tensors or tensors[0].device.type == "cpu":
         return [*tensors]
-    parts = torch.split(
-        torch.cat([each.flatten() for each in tensors]).cpu(), [each.numel() for each in tensors]
-    )
-    return [part.view(each.shape) for part, each in zip(parts, tensors, strict=True)]
+    joined = torch.cat([tensor.flatten() for tensor in tensors]).cpu()
+    parts = torch.split(joined, [tensor.numel() for tensor in tensors])
+    return [part.view(tensor.shape) for part, tensor in zip(parts, tensors, strict=True)]
 
 
 def outputs_on_cpu(outputs: Sequence[NetworkOutput]) -> list[NetworkOutput]:
     """Moves the outputs' regions, probabilities and scores to the CPU; features stay on their device."""
-    regions = to_cpu([each.regions for each in outputs])
-    probabilities = to_cpu([each.probability for each in outputs])
-    scores = iter(to_cpu([each.object_score for each in outputs if each.object_score is not None]))
+    regions = to_cpu([output.regions for output in outputs])
+    probabilities = to_cpu([output.probability for output in outputs])
+    # A model gives a score to all images or to none.
+    scores = to_cpu([output.object_score for output in outputs if output.object_score is not None])
     return [
         replace(
-            each,
-            regions=own,
-            probability=probability,
-            object_score=next(scores, None),
+            output,
+            regions=regions[index],
+            probability=probabilities[index],
+            object_score=scores[index] if scores else None,
         )
-        for each, own, probability in zip(outputs, regions, probabilities, strict=True)
+        for index, output in enumerate(outputs)
     ]

@@ -15,48 +15,65 @@ from gwm_model.inference.postprocess import NetworkOutput
 from gwm_model.inference.video_decision import FrameFlow
 
 
-def without_bars(
+def images_without_bars(
     images: Sequence[Downscaled],
     resized: Sequence[np.ndarray],
-    flow: FrameFlow | None,
     contents: Sequence[Content],
     resize: Callable[[Image], np.ndarray],
-) -> tuple[Sequence[Downscaled], Sequence[np.ndarray], FrameFlow | None]:
-    """Crops the arguments of `ObjectFinder.predict` to their contents; without `images`, it crops `resized`."""
-    images = [*images] or [each.transpose(1, 2, 0) for each in resized]
-    resized, flow = [*resized], flow and (flow[0].copy(), flow[1])
+) -> tuple[Sequence[Downscaled], Sequence[np.ndarray]]:
+    """Crops images to their contents; returns the crops, and their copies at the network's input size.
+
+    Without `images`, the crops are taken from `resized`.
+    """
+    images = list(images) or [image.transpose(1, 2, 0) for image in resized]
+    resized = list(resized)
     for index, content in enumerate(contents):
         if content != WHOLE:
-            images[index] = cropped = content.crop(as_pixels(images[index]))
+            cropped = content.crop(as_pixels(images[index]))
+            images[index] = cropped
             resized[index] = resize(cropped)
-            if flow is not None:
-                own = torch.from_numpy(content.crop_maps(flow[0][index]))
-                flow[0][index] = F.interpolate(own.float(), flow[0].shape[3:]).numpy()
-    return images, resized, flow
+    return images, resized
+
+
+def flow_without_bars(flow: FrameFlow, contents: Sequence[Content]) -> FrameFlow:
+    """Crops each frame's flow to the frame's content, and stretches it back to the grid that all frames share."""
+    vectors, exists = flow
+    vectors = vectors.copy()
+    for index, content in enumerate(contents):
+        if content != WHOLE:
+            cropped = torch.from_numpy(content.crop_maps(vectors[index]))
+            vectors[index] = F.interpolate(cropped.float(), vectors.shape[3:]).numpy()
+    return vectors, exists
 
 
 def uncropped(output: NetworkOutput, content: Content) -> NetworkOutput:
     """Undoes the crop to `content`: pads the predicted maps to the whole image, with the bars as background."""
     if content == WHOLE:
         return output
-    others = _placed(output.regions[1:], content)
+    other_regions = _uncropped_maps(output.regions[1:], content)
+    first_region = 1 - other_regions.sum(0, keepdim=True)
     return replace(
         output,
-        regions=torch.cat([1 - others.sum(0, keepdim=True), others]),
-        probability=_placed(output.probability[None], content)[0],
-        features=None if output.features is None else _placed(output.features, content),
+        regions=torch.cat([first_region, other_regions]),
+        probability=_uncropped_maps(output.probability[None], content)[0],
+        features=None if output.features is None else _uncropped_maps(output.features, content),
     )
 
 
-def _placed(maps: Float[Tensor, "C h w"], content: Content) -> Float[Tensor, "C H W"]:
+def _uncropped_maps(maps: Float[Tensor, "C h w"], content: Content) -> Float[Tensor, "C H W"]:
     """Resamples maps of a cropped image into the uncropped one, with zeros on letterbox bars and vignette."""
-
-    def centres(cells: int, start: float, stop: float) -> Tensor:
-        count = round(cells / (stop - start))
-        return 2 * ((torch.arange(count, device=maps.device) + 0.5) / count - start) / (stop - start) - 1
-
-    x = centres(maps.shape[2], content.left, content.right)
-    y = centres(maps.shape[1], content.top, content.bottom)
+    x = _crop_coordinates(maps.shape[2], content.left, content.right, maps.device)
+    y = _crop_coordinates(maps.shape[1], content.top, content.bottom, maps.device)
     grid = torch.stack(torch.meshgrid(x, y, indexing="xy"), 2)
     is_picture = torch.from_numpy(content.is_picture(*maps.shape[1:])).to(maps.device)
     return F.grid_sample((maps * is_picture)[None], grid[None], align_corners=False)[0]
+
+
+def _crop_coordinates(crop_cells: int, start: float, stop: float, device: torch.device) -> Tensor:
+    """Returns the centres of the whole image's cells along one axis, where the crop reaches from -1 to 1.
+
+    `start` and `stop` are the crop's edges, as fractions of the image.
+    """
+    image_cells = round(crop_cells / (stop - start))
+    centres = (torch.arange(image_cells, device=device) + 0.5) / image_cells
+    return 2 * (centres - start) / (stop - start) - 1

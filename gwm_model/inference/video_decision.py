@@ -11,7 +11,7 @@ from torch import Tensor
 from gwm_model.flow.flow_refinement import explain_flow
 from gwm_model.images import digest_of
 from gwm_model.inference.merge import foreground_probability
-from gwm_model.inference.stray_parts import StrayParts, remove_stray_parts
+from gwm_model.inference.stray_parts import StrayParts, drop_known_stray_parts
 
 FrameFlow = tuple[Float[np.ndarray, "B G 2 I J"], Bool[np.ndarray, "B G"]]
 """The optical flow of B frames for G frame gaps, and a mask of which of these flows exist."""
@@ -22,8 +22,11 @@ class VideoDecision:
     """Which of the segmenter's regions form the object throughout one shot, and which patches to remove from it."""
 
     labels: Int64[Tensor, " K"]
+    """Each region's side of the cut, 0 or 1."""
     object_is: Int64[Tensor, ""]
+    """The side that is the object."""
     stray: StrayParts | None
+    """What only moves with the object, if there is such a thing."""
     anchors: Mapping[str, tuple[Tensor, Tensor]] = field(default_factory=dict, compare=False, repr=False)
     """The regions and features of the frames that decided, by `digest_of` each, so that none is computed twice."""
 
@@ -38,12 +41,15 @@ class VideoDecision:
     ) -> list[Tensor]:
         """Returns the regions and the features of frames. Only those that are not among `anchors` pass `forward`."""
         digests = [digest_of(frame.numpy()) for frame in frames]
-        new = {digest: index for index, digest in enumerate(digests) if digest not in self.anchors}
-        known = dict(self.anchors)
-        if new:
-            regions, features = forward(frames[[*new.values()]])
-            known.update(zip(new, zip(regions, features, strict=True), strict=True))
-        return [torch.stack(parts) for parts in zip(*(known[digest] for digest in digests), strict=True)]
+        missing = {digest: index for index, digest in enumerate(digests) if digest not in self.anchors}
+        by_digest = dict(self.anchors)
+        if missing:
+            new_regions, new_features = forward(frames[list(missing.values())])
+            for row, digest in enumerate(missing):
+                by_digest[digest] = (new_regions[row], new_features[row])
+        results = [by_digest[digest] for digest in digests]
+        regions, features = zip(*results, strict=True)
+        return [torch.stack(regions), torch.stack(features)]
 
     def probability(
         self,
@@ -52,8 +58,12 @@ class VideoDecision:
         flow: FrameFlow | None = None,
     ) -> Float[Tensor, "B h w"]:
         """Returns the object's probability in frames of the shot, refined by `flow` if given (see `explain_flow`)."""
-        labels, object_is = self.labels.expand(len(masks), -1), self.object_is.expand(len(masks))
-        objects = foreground_probability(masks, labels, object_is)
+        labels = self.labels.expand(len(masks), -1)
+        object_is = self.object_is.expand(len(masks))
+        probability = foreground_probability(masks, labels, object_is)
         if flow is not None:
-            objects = explain_flow(objects, *(torch.from_numpy(part).to(objects.device) for part in flow))
-        return objects if self.stray is None else remove_stray_parts(objects, features, self.stray)
+            flow_on_device = (torch.from_numpy(array).to(probability.device) for array in flow)
+            probability = explain_flow(probability, *flow_on_device)
+        if self.stray is not None:
+            probability = drop_known_stray_parts(probability, features, self.stray)
+        return probability

@@ -4,10 +4,10 @@ import torch
 from gwm_model.inference import stray_parts
 from gwm_model.inference.stray_parts import (
     MAX_PATCHES,
+    drop_known_stray_parts,
     drop_stray_parts,
     find_stray_parts,
     improved_cuts,
-    remove_stray_parts,
     sides_along,
 )
 from gwm_model.networks.appearance import Appearance
@@ -49,7 +49,7 @@ def test_a_part_that_looks_like_the_background_is_removed_in_every_frame(finer):
     parts = find_stray_parts(soft[:3], features[:3], AS_THEY_ARE)
     assert parts is not None
     assert len(parts.object_patches) + len(parts.stray_patches) < MAX_PATCHES
-    left = remove_stray_parts(soft, features, parts)  # the last frame was not looked at before
+    left = drop_known_stray_parts(soft, features, parts)  # the last frame was not looked at before
     assert torch.equal(left > 0.5, swan > 0.5)
     assert ((left >= 0) & (left <= soft)).all()
 
@@ -64,7 +64,7 @@ def test_a_wave_of_two_kinds_is_removed_as_a_whole():
         features[t, :, 4:8, 4 + t : 7 + t] = reflection[:, None, None]
     parts = find_stray_parts(with_wave, features, AS_THEY_ARE)
     assert parts is not None
-    assert torch.equal(remove_stray_parts(with_wave, features, parts) > 0.5, swan > 0.5)
+    assert torch.equal(drop_known_stray_parts(with_wave, features, parts) > 0.5, swan > 0.5)
 
 
 def test_masks_on_a_finer_grid_than_the_features_lose_the_same_part():
@@ -72,7 +72,7 @@ def test_masks_on_a_finer_grid_than_the_features_lose_the_same_part():
     finer, expected = (mask.repeat_interleave(4, 1).repeat_interleave(4, 2) for mask in (with_wave, swan))
     parts = find_stray_parts(finer, features, AS_THEY_ARE)
     assert parts is not None
-    left = remove_stray_parts(finer, features, parts) > 0.5
+    left = drop_known_stray_parts(finer, features, parts) > 0.5
     assert (left != (expected > 0.5)).sum() <= 4 * 4 * 16  # the seam between swan and wave, interpolated
 
 
@@ -93,7 +93,7 @@ def test_little_likeness_is_enough_for_a_part_along_the_border(like_water: float
     assert find_stray_parts(with_wave, features, AS_THEY_ARE) is None
     features, swan, with_wave = (maps[..., 5:] for maps in (features, swan, with_wave))
     parts = find_stray_parts(with_wave, features, AS_THEY_ARE)
-    left = with_wave if parts is None else remove_stray_parts(with_wave, features, parts)
+    left = with_wave if parts is None else drop_known_stray_parts(with_wave, features, parts)
     assert torch.equal(left > 0.5, (swan if is_stray else with_wave) > 0.5)
 
 
@@ -105,7 +105,7 @@ def test_every_border_is_seen_where_patches_are_thinned_out(turns: int) -> None:
     )
     parts = find_stray_parts(with_wave, features, AS_THEY_ARE)
     assert parts is not None
-    assert torch.equal(remove_stray_parts(with_wave, features, parts) > 0.5, swan > 0.5)
+    assert torch.equal(drop_known_stray_parts(with_wave, features, parts) > 0.5, swan > 0.5)
 
 
 def test_images_lose_their_own_stray_parts_whatever_is_beside_them():
@@ -117,7 +117,7 @@ def test_images_lose_their_own_stray_parts_whatever_is_beside_them():
     assert torch.equal(together[4:], with_rider)
     for image in range(4):
         one = slice(image, image + 1)
-        alone = remove_stray_parts(
+        alone = drop_known_stray_parts(
             masks[one], maps[one], find_stray_parts(masks[one], maps[one], AS_THEY_ARE)
         )
         torch.testing.assert_close(together[one], alone, rtol=0, atol=1e-4)
