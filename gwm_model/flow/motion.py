@@ -4,6 +4,8 @@ A region's flow is modelled as `f(x, y) = theta @ phi(x, y)` with phi = (1), (1,
 2, 6 or 12 parameters over the two flow components (Guess What Moves, Eq. 2). The normal equations need only
 the moments `G = sum m phi phi^T` and `b = sum m phi F^T` of a region, so one pass over the pixels serves all of them,
 where the published code factorises a matrix of P rows for each region.
+
+The quadratic model is the default. The flow of a plane in rigid motion is a special case of it.
 """
 
 import math
@@ -17,6 +19,7 @@ from torch import Tensor
 from gwm_model.config import Motion
 
 NUM_TERMS = {"constant": 1, "affine": 3, "quadratic": 6}
+"""M, the number of terms in phi."""
 PIXEL_RUNS = 8
 """Sums over pixels are split into up to this many parts, as one long, thin matrix product would use only one core."""
 RELATIVE_RIDGE = 1e-7
@@ -57,18 +60,22 @@ def motion_basis(motion: Motion, height: int, width: int, device: torch.device, 
     rows, columns = torch.triu_indices(len(terms), len(terms), device=device)
     products = (terms[rows] * terms[columns]).T.contiguous()
     unpack = torch.empty(len(terms), len(terms), dtype=torch.int64, device=device)
-    unpack[rows, columns] = unpack[columns, rows] = torch.arange(len(rows), device=device)
+    product_indices = torch.arange(len(rows), device=device)
+    unpack[rows, columns] = product_indices
+    unpack[columns, rows] = product_indices
     return Basis(terms.to(dtype).contiguous(), products.to(dtype), unpack.flatten())
 
 
 def fit_parameters(
     weights: Float[Tensor, "B K P"], flow: Float[Tensor, "B 2 P"], basis: Basis
 ) -> tuple[Float[Tensor, "B K M 2"], Float[Tensor, "B K M M"]]:
-    """Fits every region's motion by weighted least squares; returns float64 parameters and the system matrices.
+    """Fits every region's motion by weighted least squares, which is the minimum in Eq. 4.
 
+    Returns the parameters theta and the matrices G of the normal equations G theta = b, both in float64.
     Accumulates in the dtype of the input, solves in float64 with a ridge: an empty region gives zeros, never an error.
     """
-    (num_images, num_regions, _), num_terms = weights.shape, len(basis.phi)
+    num_images, num_regions, _ = weights.shape
+    num_terms = len(basis.phi)
     moments = _sum_over_pixels(weights.flatten(0, 1), basis.products).double()
     gram = moments[:, basis.unpack].view(num_images, num_regions, num_terms, num_terms)
     terms_by_flow = (flow[:, :, None] * basis.phi).flatten(1, 2)
@@ -82,9 +89,12 @@ def fit_parameters(
 
 def _sum_over_pixels(weights: Float[Tensor, "R P"], products: Float[Tensor, "P N"]) -> Float[Tensor, "R N"]:
     """Returns weights @ products, computed as a batch of smaller products so that several cores work on it."""
-    (num_rows, num_pixels), runs = weights.shape, math.gcd(weights.shape[1], PIXEL_RUNS)
-    left = weights.view(num_rows, runs, num_pixels // runs).transpose(0, 1)
-    return torch.bmm(left, products.view(runs, num_pixels // runs, -1)).sum(0)
+    num_rows, num_pixels = weights.shape
+    num_runs = math.gcd(num_pixels, PIXEL_RUNS)
+    run_length = num_pixels // num_runs
+    weights_by_run = weights.view(num_rows, num_runs, run_length).transpose(0, 1)
+    products_by_run = products.view(num_runs, run_length, -1)
+    return torch.bmm(weights_by_run, products_by_run).sum(0)
 
 
 def reconstruct_flow(parameters: Float[Tensor, "B K M 2"], basis: Basis) -> Float[Tensor, "B K 2 P"]:
@@ -100,13 +110,14 @@ def as_float(tensor: Tensor) -> Tensor:
 def fit_motion(
     masks: Float[Tensor, "B K H W"], flow: Float[Tensor, "B 2 H W"], *, motion: Motion = "quadratic"
 ) -> Float[Tensor, "B K 2 H W"]:
-    """Returns each region's fitted flow at every pixel, in pixels; the masks (0 to 1) weight the fit (Eq. 2).
+    """Returns each region's fitted flow at every pixel, in pixels; the masks (0 to 1) weight the fit.
 
     No gradient flows through the fit. An empty region's flow is zero.
     """
     height, width = flow.shape[-2:]
     with torch.no_grad(), torch.autocast(flow.device.type, enabled=False):
-        masks, flow = as_float(masks).flatten(2), as_float(flow).flatten(2)
+        masks = as_float(masks).flatten(2)
+        flow = as_float(flow).flatten(2)
         basis = motion_basis(motion, height, width, flow.device, flow.dtype)
         parameters, _ = fit_parameters(masks.to(flow.dtype), flow, basis)
         return reconstruct_flow(parameters, basis).view(*masks.shape[:2], 2, height, width)

@@ -4,6 +4,10 @@ The motion loss alone fails before a still camera, for two reasons. A quadratic 
 scenery joins the object's region at no cost. And small or slow objects move less between two frames than the flow's
 error. Pixels tell both: scenery equals the background, and slow motion adds up over a video.
 
+Its two small U-Nets see a frame, its difference from the background, the flow that the camera's motion leaves
+unexplained, and the built-in model's logits, called the prior. They also mark overlays such as logos and clocks, which
+move against the scenery when the camera turns. The loss uses the camera's flow at their pixels.
+
 The labeller was trained to weigh these cues on synthetic composites alone: `infra/scripts/labeller` makes its file.
 """
 
@@ -31,22 +35,26 @@ WEIGHTS_FILE = Path(__file__).with_name("labeller.safetensors")
 OUTDOORS_FILE = WEIGHTS_FILE.with_stem("labeller_outdoors")
 """A second labeller, trained with fewer small and resting objects. It is better on water, and worse in a lab dish."""
 NUM_CUES = 16
+"""The labeller's input channels, which `cues` lists."""
 KNOWN_CUE = 8
 """The index of the cue that says where the background is known."""
 PRIOR_CUE = 9
 """The index of the cue with the built-in model's logits."""
 CHANGE_CUE = 3
 """The index of the cue log(1 + background difference / noise)."""
-LEAST_CHANGE = 0.9
+MIN_CHANGE = 0.9
 """The threshold of that cue; noise alone averages below 0.7."""
+CHANGE_WINDOW_PX = (5, 5)
+"""The window over which that cue is averaged first."""
 SCALE = 2
 """The resolution of the labeller's input cues, as a multiple of the mask grid's."""
-FLOW_NOISE_PX = 0.15
+OVERLAY_WINDOW_CELLS = (5, 5)
+"""A cell is near an overlay if this window around it touches one."""
 BIAS = 0.8
 """This is added to the labeller's logits, since it under-segments real videos. With 1.2, waves become objects."""
 SHARPNESS = 2.0
 """The factor of the logits before they become probabilities."""
-MOST_LOGIT = 7.0
+MAX_LOGIT = 7.0
 """The labeller's logits are clipped to this, in both directions."""
 PRIOR_WEIGHT = 0.7
 """The weight of the built-in model's added logits: enough to complete an uncertain object, not to choose one."""
@@ -54,6 +62,24 @@ PRIOR_RANGE = (-1.0, 2.0)
 """Those logits are first clipped to this range."""
 NO_OPINION = -1.0
 """The constant that replaces the built-in model's logits if the backbone does not fit that model."""
+
+# The shipped weights were trained on cues with the following values, so a change of one needs a new training.
+FLOW_NOISE_PX = 0.15
+"""The unit of the cues of speed."""
+TOP_SPEED_QUANTILE = 0.995
+"""This quantile of a frame's speeds counts as its top speed, so that a few outliers do not."""
+CONTRAST_FLOOR = 10
+"""Grey levels that are added to the background's contrast, so that a plain background does not amplify the cues."""
+BRIGHTNESS_FLOOR = 8
+"""Grey levels that are added to a pixel's brightness before its colour is divided by it."""
+TINT_GAIN = 20
+"""The factor of a change of tint, before its logarithm is taken."""
+PRIOR_UNIT = 3
+"""The built-in model's logits reach about this, and are divided by it."""
+CAMERA_FIT_STRIDE = 4
+"""The camera's motion is fitted to pixels that are this far apart."""
+CAMERA_FIT_ROUNDS = 6
+"""How often that fit is reweighted."""
 
 
 @cache
@@ -68,18 +94,24 @@ def load_labeller(device: torch.device | str, file: Path) -> SmallUNet:
 
 def camera_flow(flow: Flow) -> Flow:
     """Estimates the camera's flow: the quadratic motion that most pixels follow, by reweighted least squares."""
-    y, x = np.meshgrid(
-        *(np.linspace(-1, 1, side, dtype=np.float32) for side in flow.shape[:2]), indexing="ij"
-    )
+    rows = np.linspace(-1, 1, flow.shape[0], dtype=np.float32)
+    columns = np.linspace(-1, 1, flow.shape[1], dtype=np.float32)
+    y, x = np.meshgrid(rows, columns, indexing="ij")
     terms = np.stack([np.ones_like(x), x, y, x * x, x * y, y * y], -1)
-    some, wanted = terms[::4, ::4].reshape(-1, 6).astype(np.float64), flow[::4, ::4].reshape(-1, 2)
-    fitted = np.zeros((6, 2))
-    fitted[0] = np.median(wanted, 0)
-    for _ in range(6):
-        squares = np.square(some @ fitted - wanted).sum(1)
-        weighted = some.T / (1 + squares / (2 * np.median(squares) + 1e-4)) ** 2
-        fitted = np.linalg.solve(weighted @ some + 1e-6 * np.eye(6), weighted @ wanted)
-    return np.asarray(terms @ fitted.astype(np.float32))
+    num_terms = terms.shape[-1]
+    sample = np.s_[::CAMERA_FIT_STRIDE, ::CAMERA_FIT_STRIDE]
+    sampled_terms = terms[sample].reshape(-1, num_terms).astype(np.float64)
+    sampled_flow = flow[sample].reshape(-1, 2)
+    ridge = 1e-6 * np.eye(num_terms)
+
+    parameters = np.zeros((num_terms, 2))
+    parameters[0] = np.median(sampled_flow, 0)  # the fit starts from a translation
+    for _ in range(CAMERA_FIT_ROUNDS):
+        squared_errors = np.square(sampled_terms @ parameters - sampled_flow).sum(1)
+        error_scale = 2 * np.median(squared_errors) + 1e-4
+        weighted_terms = sampled_terms.T / (1 + squared_errors / error_scale) ** 2  # Geman-McClure weights
+        parameters = np.linalg.solve(weighted_terms @ sampled_terms + ridge, weighted_terms @ sampled_flow)
+    return np.asarray(terms @ parameters.astype(np.float32))
 
 
 def cues(
@@ -94,32 +126,71 @@ def cues(
         flows: the frame's flow to one or more neighbours, in its own pixels.
         prior: the built-in model's logits.
     """
-    known = background.is_known
-    pixels = (frame - brightening(frame, background.median, known)).clip(0, 255).astype(np.float32)
-    median = np.where(known[..., None], background.median, pixels)
-    grey, usual = (cv2.cvtColor(each, cv2.COLOR_RGB2GRAY) for each in (pixels, median))
-    change, spread = largest(abs(pixels - median)), background.spread * known[..., None]
-    some = np.maximum(change, spread[..., 0])[::3, ::3][known[::3, ::3]]
-    noise, contrast = 1 + (np.median(some) if len(some) else 0), usual.std() + 10
-    tint = largest(abs(pixels / (grey[..., None] + 8) - median / (usual[..., None] + 8)))
-
-    cameras = np.stack([*map(camera_flow, flows)])
-    relative = flows - cameras
-    speed, camera_speed, whole = (
-        np.hypot(each[..., 0], each[..., 1]).mean(0) for each in (relative, cameras, flows)
-    )
-    fastest = np.quantile(speed[::2, ::2], 0.995) + FLOW_NOISE_PX
     maps = [
-        *((each - usual.mean()) / contrast for each in (grey, usual)),
-        change / contrast,
-        *(np.log1p(each / noise) for each in (change, spread[..., 0], spread[..., 1], variation)),
-        np.log1p(20 * tint),
-        known,
-        prior / 3,
-        *(np.log1p(each / FLOW_NOISE_PX) / 2 for each in (speed, camera_speed, whole)),
-        *((each / fastest).clip(-2, 2) for each in (speed, relative[0, ..., 0], relative[0, ..., 1])),
+        *_colour_cues(frame, background, variation),
+        background.is_known,  # KNOWN_CUE
+        prior / PRIOR_UNIT,  # PRIOR_CUE
+        *_flow_cues(flows),
     ]
     return np.stack(maps, dtype=np.float32)
+
+
+def _colour_cues(frame: Picture, background: Background, variation: Map) -> list[np.ndarray]:
+    """Returns the eight cues that compare a frame with its background, after matching their brightness."""
+    known = background.is_known
+    pixels = (frame - brightening(frame, background.median, known)).clip(0, 255).astype(np.float32)
+    background_pixels = np.where(known[..., None], background.median, pixels)
+    grey = cv2.cvtColor(pixels, cv2.COLOR_RGB2GRAY)
+    background_grey = cv2.cvtColor(background_pixels, cv2.COLOR_RGB2GRAY)
+    change = largest(abs(pixels - background_pixels))  # over the colour channels
+    tint_change = largest(abs(_tint(pixels, grey) - _tint(background_pixels, background_grey)))
+    spread = background.spread * known[..., None]
+
+    noise = _noise_level(np.maximum(change, spread[..., 0]), known)
+    brightness = background_grey.mean()
+    contrast = background_grey.std() + CONTRAST_FLOOR
+    return [
+        (grey - brightness) / contrast,
+        (background_grey - brightness) / contrast,
+        change / contrast,
+        np.log1p(change / noise),  # CHANGE_CUE
+        np.log1p(spread[..., 0] / noise),
+        np.log1p(spread[..., 1] / noise),
+        np.log1p(variation / noise),
+        np.log1p(TINT_GAIN * tint_change),
+    ]
+
+
+def _tint(pixels: np.ndarray, grey: np.ndarray) -> np.ndarray:
+    """Returns each pixel's colour relative to its brightness."""
+    return np.asarray(pixels / (grey[..., None] + BRIGHTNESS_FLOOR))
+
+
+def _noise_level(deviation: Map, is_known: Bool[np.ndarray, "h w"]) -> float | np.floating:
+    """Returns one grey level plus the median deviation from the known background, in every third row and column."""
+    samples = deviation[::3, ::3][is_known[::3, ::3]]
+    if not len(samples):
+        return 1
+    median: np.floating = np.median(samples)
+    return 1 + median
+
+
+def _flow_cues(flows: Float[np.ndarray, "G h w 2"]) -> list[np.ndarray]:
+    """Returns the six cues of a frame's flows: three speeds, and the motion against the camera's in top speeds."""
+    camera_flows = np.stack([camera_flow(flow) for flow in flows])
+    relative_flows = flows - camera_flows
+    relative_speed = _mean_speed(relative_flows)
+    top_speed = np.quantile(relative_speed[::2, ::2], TOP_SPEED_QUANTILE) + FLOW_NOISE_PX
+    speeds = (relative_speed, _mean_speed(camera_flows), _mean_speed(flows))
+    relative_motion = (relative_speed, relative_flows[0, ..., 0], relative_flows[0, ..., 1])
+    speed_cues = [np.log1p(speed / FLOW_NOISE_PX) / 2 for speed in speeds]
+    relative_cues = [(component / top_speed).clip(-2, 2) for component in relative_motion]
+    return speed_cues + relative_cues
+
+
+def _mean_speed(flows: Float[np.ndarray, "G h w 2"]) -> Map:
+    """Returns the length of each pixel's flow, averaged over the neighbouring frames."""
+    return np.asarray(np.hypot(flows[..., 0], flows[..., 1]).mean(0))
 
 
 class FrameLabel(NamedTuple):
@@ -135,10 +206,14 @@ def motion_cues(
     frame: Picture, background: Background, variation: Map, flows: Float[np.ndarray, "G 2 H W"]
 ) -> Float[np.ndarray, "C h w"]:
     """Computes the pseudo-labelling network's input channels, leaving that for the built-in model's logits at 0."""
-    size = frame.shape[1::-1]
-    factors = (np.array(size) / flows.shape[:1:-1]).astype(np.float32)
-    resized = [cv2.resize(flow.transpose(1, 2, 0), size, interpolation=cv2.INTER_AREA) for flow in flows]
-    return cues(frame, background, variation, np.stack(resized) * factors, np.zeros(size[::-1], np.float32))
+    height, width = frame.shape[:2]
+    flow_height, flow_width = flows.shape[2:]
+    to_frame_px = np.array([width / flow_width, height / flow_height], np.float32)
+    resized = [
+        cv2.resize(flow.transpose(1, 2, 0), (width, height), interpolation=cv2.INTER_AREA) for flow in flows
+    ]
+    no_prior = np.zeros((height, width), np.float32)
+    return cues(frame, background, variation, np.stack(resized) * to_frame_px, no_prior)
 
 
 def label_logits(
@@ -150,24 +225,35 @@ def label_logits(
     device: torch.device | str = "cpu",
 ) -> tuple[Map, Map]:
     """Runs the pseudo-labelling network on a frame; returns logit maps of moving objects and of burnt-in overlays."""
-    return _completed(motion_cues(frame, background, variation, flows), prior, device)
+    return _logits_with_prior(motion_cues(frame, background, variation, flows), prior, device)
 
 
 def label_of_cues(
-    given: Float[np.ndarray, "C h w"], prior: Float[np.ndarray, "i j"], device: torch.device | str = "cpu"
+    frame_cues: Float[np.ndarray, "C h w"],
+    prior: Float[np.ndarray, "i j"],
+    device: torch.device | str = "cpu",
 ) -> FrameLabel:
     """Returns a frame's pseudo-label and overlay mask, from its `motion_cues` and the saliency logits `prior`."""
-    completed, overlay = _completed(given, prior, device)
-    is_overlay = cv2.dilate((overlay > 0).astype(np.uint8), np.ones((5, 5), np.uint8)) > 0
-    return FrameLabel(as_label(completed), is_overlay & (completed < 0))
+    moving, overlay = _logits_with_prior(frame_cues, prior, device)
+    window = np.ones(OVERLAY_WINDOW_CELLS, np.uint8)
+    is_near_overlay = cv2.dilate((overlay > 0).astype(np.uint8), window) > 0
+    return FrameLabel(as_label(moving), is_near_overlay & (moving < 0))
 
 
 @torch.no_grad()
-def _completed(given: np.ndarray, prior: np.ndarray, device: torch.device | str) -> tuple[Map, Map]:
-    given = given.copy()
-    given[PRIOR_CUE] = cv2.resize(prior, given.shape[:0:-1]) / 3
-    moving, overlay = _logits(given, given[KNOWN_CUE] > 0, device)
-    return moving.clip(-MOST_LOGIT, MOST_LOGIT) + BIAS + PRIOR_WEIGHT * prior.clip(*PRIOR_RANGE), overlay
+def _logits_with_prior(
+    frame_cues: np.ndarray, prior: np.ndarray, device: torch.device | str
+) -> tuple[Map, Map]:
+    """Returns the logits of moving objects and of overlays, from `motion_cues` and the built-in model's logits.
+
+    The prior counts twice: as a cue, and added to the result, where it fills in what the labeller is uncertain about.
+    """
+    height, width = frame_cues.shape[1:]
+    frame_cues = frame_cues.copy()
+    frame_cues[PRIOR_CUE] = cv2.resize(prior, (width, height)) / PRIOR_UNIT
+    moving, overlay = _run_labellers(frame_cues, device)
+    moving = moving.clip(-MAX_LOGIT, MAX_LOGIT) + BIAS + PRIOR_WEIGHT * prior.clip(*PRIOR_RANGE)
+    return moving, overlay
 
 
 def as_label(logits: Map) -> Int8[np.ndarray, "i j"]:
@@ -175,16 +261,16 @@ def as_label(logits: Map) -> Int8[np.ndarray, "i j"]:
     return np.asarray(np.rint(SURE / (1 + np.exp(-SHARPNESS * logits))), np.int8)
 
 
-def _logits(given: np.ndarray, is_known: Bool[np.ndarray, "h w"], device: torch.device | str) -> np.ndarray:
+def _run_labellers(frame_cues: np.ndarray, device: torch.device | str) -> np.ndarray:
     """Runs both pseudo-labelling networks and returns the larger logits, as each misses objects that the other finds.
 
     The first expects resting objects in the background, so it is ignored where the frame equals that, as on a table.
     """
-    maps = torch.from_numpy(given)[None].to(device).contiguous(memory_format=torch.channels_last)
-    first, outdoors = (
-        load_labeller(device, file)(maps)[0].cpu().numpy() for file in (WEIGHTS_FILE, OUTDOORS_FILE)
-    )
-    differs = (cv2.blur(given[CHANGE_CUE], (5, 5)) > LEAST_CHANGE) | ~is_known
+    maps = torch.from_numpy(frame_cues)[None].to(device).contiguous(memory_format=torch.channels_last)
+    first = load_labeller(device, WEIGHTS_FILE)(maps)[0].cpu().numpy()
+    outdoors = load_labeller(device, OUTDOORS_FILE)(maps)[0].cpu().numpy()
+    is_known = frame_cues[KNOWN_CUE] > 0
+    differs = (cv2.blur(frame_cues[CHANGE_CUE], CHANGE_WINDOW_PX) > MIN_CHANGE) | ~is_known
     return np.asarray(np.where(differs[::SCALE, ::SCALE], np.maximum(first, outdoors), outdoors))
 
 
@@ -192,7 +278,7 @@ def prior_of(probe: LinearProbe | None, maps: Sequence[Tensor], size: tuple[int,
     """Returns the built-in saliency model's object logits at `size`, from one frame's backbone feature maps."""
     if probe is None or not maps:
         return np.full(size, NO_OPINION, np.float32)
-    logits = probe.linear(joined([each.float() for each in maps]))
+    logits = probe.linear(joined([feature_map.float() for feature_map in maps]))
     return np.asarray(F.interpolate(logits, size, mode="bicubic")[0, 0].detach().cpu().numpy())
 
 

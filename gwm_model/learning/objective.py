@@ -1,15 +1,21 @@
 """The objective: how well K regions, each with one simple motion, explain the optical flow.
 
 `expected` is the paper's Eq. 3 and 4: the mean over pixels of sum_k m_k |F - f_k|^2, each f_k fitted with
-weights m_k. The fit minimises the same sum, so by the envelope theorem the gradient with respect to m_k is |F
-- f_k|^2 itself.
+weights m_k. The fit minimises the same sum, so by the envelope theorem the gradient with respect to m_k is
+|F - f_k|^2 itself.
 
 `composite` is what the published code trains: the mean of |F - sum_k m_k f_k|^2, each f_k fitted with weights
 m_k^2 (its design matrix and its target are both multiplied by m_k). Here the gradient passes through the fit.
 
-Both agree for one-hot masks. Neither needs a buffer larger than [B, K, 2, H, W].
+`expected` pushes towards clear decisions; `composite` lets a mixture of two motions explain the flow between them.
+
+rho is the function of a squared residual that `residual` names: the identity, or a robust root or logarithm. For the
+default head, `squared` suits RAFT's flow, and `root` the coarser flow of DIS.
+
+Both objectives agree for one-hot masks. Neither needs a buffer larger than [B, K, 2, H, W].
 """
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any, get_args
 
@@ -62,42 +68,36 @@ def motion_loss(
             f"masks [B,K,H,W] and flow [B,2,H,W] do not match: {list(masks.shape)} and {list(flow.shape)}."
         )
     is_known = objective in get_args(Objective) and residual in get_args(Residual)
-    if not is_known or (objective, residual) == ("composite", "log"):
+    if not is_known or (objective == "composite" and residual == "log"):
         raise ValueError(f"No such objective: {objective!r} with residual {residual!r}.")
     with torch.autocast(masks.device.type, enabled=False):
         masks = as_float(masks)
         flow = as_float(flow.detach()).to(masks.dtype)
         basis = motion_basis(motion, *flow.shape[2:], flow.device, flow.dtype)
-        if residual == "log":
-            return _expected(masks.flatten(2), flow.flatten(2), basis, residual)
-        mean_residual = expected_residual if objective == "expected" else CompositeResidual.apply
-        loss: Tensor = mean_residual(masks.flatten(2), flow.flatten(2), basis, residual == "root")
-        return loss
+        if objective == "expected":
+            return expected_loss(masks.flatten(2), flow.flatten(2), basis, residual)
+        composite_loss: Callable[..., Tensor] = CompositeResidual.apply
+        return composite_loss(masks.flatten(2), flow.flatten(2), basis, residual == "root")
 
 
-def expected_residual(
-    masks: Float[Tensor, "B K P"], flow: Float[Tensor, "B 2 P"], basis: Basis, root: bool
-) -> Float[Tensor, ""]:
-    """Returns the mean over pixels of sum_k m_k rho(|F - f_k|^2), f_k fitted with weights m_k."""
-    return _expected(masks, flow, basis, "root" if root else "squared")
-
-
-def _expected(
+def expected_loss(
     masks: Float[Tensor, "B K P"], flow: Float[Tensor, "B 2 P"], basis: Basis, residual: Residual
 ) -> Float[Tensor, ""]:
-    residuals = _residuals(masks, flow, basis, residual)
-    return torch.dot(masks.flatten(), residuals.mul_(1.0 / flow.numel()).flatten())
+    """Returns the mean over pixels of sum_k m_k rho(|F - f_k|^2), f_k fitted with weights m_k (Eq. 3)."""
+    residuals = _robust_residuals(masks, flow, basis, residual)
+    residuals.mul_(1.0 / flow.numel())
+    return torch.dot(masks.flatten(), residuals.flatten())
 
 
-def _residuals(
+def _robust_residuals(
     masks: Float[Tensor, "B K P"], flow: Float[Tensor, "B 2 P"], basis: Basis, residual: Residual
 ) -> Float[Tensor, "B K P"]:
-    """Returns rho(|F - f_k|^2) at each pixel, without a gradient.
+    """Fits each region's motion f_k, and returns rho(|F - f_k|^2) at each pixel, without a gradient.
 
     Where it is uncertain to which of two motions a pixel belongs, `log` makes either of them cheaper than their mean.
     So spare regions gain little by a ring along the object's outline.
     """
-    energy = _squared_residuals(masks, flow, basis)
+    energy = squared_residuals(masks, flow, basis)
     if residual == "log":
         return energy.div_(LOG_SCALE**2).log1p_().mul_(LOG_SCALE**2)
     if residual == "root":
@@ -106,10 +106,13 @@ def _residuals(
 
 
 @torch.no_grad()
-def _squared_residuals(
+def squared_residuals(
     masks: Float[Tensor, "B K P"], flow: Float[Tensor, "B 2 P"], basis: Basis
 ) -> Float[Tensor, "B K P"]:
-    """Returns |F - f_k|^2 at each pixel. As a difference of the fit's sums, it would cancel in float32."""
+    """Returns |F - f_k|^2 at each pixel (Eq. 2), for the motion f_k that fits region k best.
+
+    As a difference of the fit's sums, it would cancel in float32.
+    """
     parameters, _ = fit_parameters(masks, flow, basis)
     energy = torch.empty_like(masks)
     for k in range(masks.shape[1]):  # region by region, so that the buffers stay in the processor's cache
@@ -126,7 +129,8 @@ class CompositeResidual(torch.autograd.Function):
     """
 
     @staticmethod
-    def forward(ctx: Any, masks: Tensor, flow: Tensor, basis: Basis, root: bool) -> Tensor:  # noqa: D102
+    def forward(ctx: Any, masks: Tensor, flow: Tensor, basis: Basis, root: bool) -> Tensor:
+        """Returns the composite loss, and saves `slope`: each pixel's derivative by the composite flow."""
         parameters, gram = fit_parameters(masks.square(), flow, basis)
         region_flow = reconstruct_flow(parameters, basis)
         difference = flow.neg()
@@ -138,26 +142,29 @@ class CompositeResidual(torch.autograd.Function):
             slope = difference.div_(energy[:, None])
         else:
             slope = difference.mul_(2.0)
-        ctx.basis, ctx.scale = basis, 1.0 / flow.numel()
+        ctx.basis = basis
+        ctx.scale = 1.0 / flow.numel()
         ctx.save_for_backward(masks, flow, region_flow, slope, gram)
         loss: Tensor = energy.sum() * ctx.scale
         return loss
 
     @staticmethod
     @once_differentiable
-    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None, None, None]:  # noqa: D102
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None, None, None]:
+        """Returns the masks' gradient, which has two parts: they mix the motions, and they weight the fits."""
         masks, flow, region_flow, slope, gram = ctx.saved_tensors
         basis: Basis = ctx.basis
-        # Through the fit: G theta = b, so a cost dL/dtheta weighs on the moments as lambda = G^-1 dL/dtheta.
-        cost = (masks[:, :, None] * slope[:, None]).flatten(0, 2) @ basis.phi.T
-        adjoint = torch.linalg.solve_ex(gram, cost.double().view(*region_flow.shape[:3], -1).mT).result
+        # Through the fit: G theta = b, so dL/dtheta reaches the moments as the adjoint G^-1 dL/dtheta.
+        theta_gradient = (masks[:, :, None] * slope[:, None]).flatten(0, 2) @ basis.phi.T
+        theta_gradient = theta_gradient.double().view(*region_flow.shape[:3], -1).mT
+        adjoint = torch.linalg.solve_ex(gram, theta_gradient).result
         mask_gradient = torch.empty_like(masks)
         for k in range(masks.shape[1]):
-            unexplained = (flow - region_flow[:, k]).mul_(
-                reconstruct_flow(adjoint[:, k : k + 1], basis)[:, 0]
-            )
+            unexplained = flow - region_flow[:, k]
+            unexplained.mul_(reconstruct_flow(adjoint[:, k : k + 1], basis)[:, 0])
             through_fit = unexplained.sum(1).mul_(masks[:, k]).mul_(2.0)
-            mask_gradient[:, k] = through_fit.add_((region_flow[:, k] * slope).sum(1))
+            through_mixing = (region_flow[:, k] * slope).sum(1)
+            mask_gradient[:, k] = through_fit.add_(through_mixing)
         return mask_gradient.mul_(gradient * ctx.scale), None, None, None
 
 
@@ -170,9 +177,9 @@ def training_loss(
     flow = flow.clamp(-config.flow_clip_px, config.flow_clip_px)
     if config.flow_normalization == "relative":
         flow = normalize_flow(flow)
-    if (scale := config.frame_loss_scale) is not None:
+    if config.frame_loss_scale is not None:
         losses = frame_losses(masks, flow, config)
-        loss = (losses / (losses + scale)).mean()
+        loss = (losses / (losses + config.frame_loss_scale)).mean()
     elif config.max_frame_loss is not None:
         loss = saturated(frame_losses(masks, flow, config), config.max_frame_loss).mean()
     else:
@@ -186,15 +193,19 @@ def frame_losses(
     """Returns the `motion_loss` of each frame."""
     if config.kind == "composite":
         loss_of = partial(motion_loss, motion=config.motion, objective=config.kind, residual=config.residual)
-        return torch.stack([*map(loss_of, torch.split(masks, 1), torch.split(flow, 1))])
+        frames = zip(torch.split(masks, 1), torch.split(flow, 1), strict=True)
+        return torch.stack([loss_of(frame_masks, frame_flow) for frame_masks, frame_flow in frames])
     with torch.autocast(masks.device.type, enabled=False):
         masks = as_float(masks).flatten(2)
         basis = motion_basis(config.motion, *flow.shape[2:], flow.device, masks.dtype)
-        residuals = _residuals(masks, flow.to(masks.dtype).flatten(2), basis, config.residual)
+        residuals = _robust_residuals(masks, flow.to(masks.dtype).flatten(2), basis, config.residual)
         return (masks * residuals).sum((1, 2)) / flow[0].numel()
 
 
 def saturated(losses: Float[Tensor, " B"], limit: float) -> Float[Tensor, " B"]:
-    """Returns losses that level off smoothly at `limit`, as in Welsch's robust loss."""
+    """Returns losses that level off smoothly at `limit`, as in Welsch's robust loss.
+
+    Their gradients vanish there, so with a low limit training stalls unless `motion_weight` is huge.
+    """
     # The gradient of expm1 would round to zero in float32 from about 17 times the limit.
     return limit * (1 - torch.exp(-losses / limit))

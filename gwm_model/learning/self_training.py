@@ -24,8 +24,10 @@ def self_training_loss(
     """
     with torch.autocast(logits.device.type, enabled=False):
         target = sharpened(logits.detach().float().softmax(1), flow.float(), images.float())
-        at_images = F.interpolate(logits.float(), images.shape[-2:], mode="bilinear", align_corners=False)
-        return -(target * at_images.log_softmax(1)).sum(1).mean()
+        enlarged_logits = F.interpolate(
+            logits.float(), images.shape[-2:], mode="bilinear", align_corners=False
+        )
+        return -(target * enlarged_logits.log_softmax(1)).sum(1).mean()
 
 
 @torch.no_grad()
@@ -35,6 +37,6 @@ def sharpened(
     """Sharpens masks by one EM step on the flow, and upsamples them to the images' size with the guided filter."""
     masks = F.interpolate(masks, flow.shape[-2:], mode="bilinear", align_corners=False)
     prior = masks.clamp_min(LEAST_PROBABILITY)
-    evidence = torch.stack([flow_likelihood(prior, each) for each in flow.unbind(1)]).mean(0)
-    given_flow = (prior.log() + evidence).softmax(1)
-    return guided_upsample(given_flow, images, RefineConfig()).clamp(0.0, 1.0)
+    evidence = torch.stack([flow_likelihood(prior, gap_flow) for gap_flow in flow.unbind(1)]).mean(0)
+    posterior = (prior.log() + evidence).softmax(1)
+    return guided_upsample(posterior, images, RefineConfig()).clamp(0.0, 1.0)

@@ -41,6 +41,7 @@ RIDGE = 0.05
 PROBE_SCALE = 0.002
 """Scales the probes' loss so that it affects neither the logged loss nor gradient clipping; Adam ignores the scale."""
 POLY_POWER = 0.9
+"""The exponent of the `poly` schedule, as in the paper's code."""
 POLY_START = 1e-6
 """The warm-up of `poly` begins with this fraction of the rate."""
 WARMUP_STEPS = 3
@@ -68,18 +69,18 @@ class TrainBatch:
     def tensors(self) -> list[Tensor]:
         """Returns all tensors of the batch."""
         fields = self.images, self.flow, *self.features, self.pseudo_labels, self.probe_weights
-        return [each for each in fields if each is not None]
+        return [tensor for tensor in fields if tensor is not None]
 
     def to(self, device: torch.device | str) -> "TrainBatch":
         """Moves the batch to a device; uint8 and float16 data is converted to float32 only after the transfer."""
         images = self.images.to(device)
         return TrainBatch(
-            images.float().div_(255.0) if images.dtype == torch.uint8 else images.float(),
-            [feature.to(device).float() for feature in self.features],
-            self.flow.to(device).float(),
-            self.progress,
-            None if self.pseudo_labels is None else self.pseudo_labels.to(device).float(),
-            None if self.probe_weights is None else self.probe_weights.to(device),
+            images=images.float().div_(255.0) if images.dtype == torch.uint8 else images.float(),
+            features=[feature.to(device).float() for feature in self.features],
+            flow=self.flow.to(device).float(),
+            progress=self.progress,
+            pseudo_labels=None if self.pseudo_labels is None else self.pseudo_labels.to(device).float(),
+            probe_weights=None if self.probe_weights is None else self.probe_weights.to(device),
         )
 
 
@@ -93,59 +94,72 @@ class SegmenterLoss(nn.Module):
 
     def forward(self, batch: TrainBatch) -> Float[Tensor, ""]:
         """Returns the batch's training loss."""
-        objective = self.objective
         features = batch.features or self.segmenter.features(batch.images)
         head = self.segmenter.residual_head
-        if head is not None and head.probe is not None:
-            return self._loss_with_probes(head, head.probe, joined(features), batch)
+        if head is None:
+            return self._regions_loss(features, batch)
+        if head.probe is None:
+            return self._default_head_loss(self.segmenter.logits(features, batch.images), batch)
+        return self._loss_with_probes(head, head.probe, joined(features), batch)
+
+    def _regions_loss(self, features: list[Tensor], batch: TrainBatch) -> Float[Tensor, ""]:
+        """Returns the loss of MaskFormer or the U-Net: the paper's motion loss, plus appearance and self-training."""
+        objective = self.objective
         logits = self.segmenter.logits(features, batch.images)
-        if head is not None:
-            return self._default_loss(logits, batch)
         masks = logits.softmax(1)
         loss = self._motion_loss(masks, batch)
         if features and objective.appearance_weight:
             loss = loss + objective.appearance_weight * appearance_cut(masks, features[-1])
         if objective.self_training_weight and batch.progress >= SELF_TRAINING_FROM:
-            learned = self_training_loss(logits, batch.flow, batch.images)
-            loss = loss + objective.self_training_weight * learned
+            self_training = self_training_loss(logits, batch.flow, batch.images)
+            loss = loss + objective.self_training_weight * self_training
         return loss
 
     def _motion_loss(self, masks: Float[Tensor, "B K h w"], batch: TrainBatch) -> Float[Tensor, ""]:
-        return torch.stack(
-            [training_loss(masks, flow, self.objective) for flow in batch.flow.unbind(1)]
-        ).mean()
+        """Returns the mean motion loss over the flows to all neighbouring frames: an object may move in only one."""
+        losses = [training_loss(masks, flow, self.objective) for flow in batch.flow.unbind(1)]
+        return torch.stack(losses).mean()
 
-    def _default_loss(self, logits: Float[Tensor, "B 2 h w"], batch: TrainBatch) -> Float[Tensor, ""]:
-        loss, labels = self._motion_loss(logits.softmax(1), batch), batch.pseudo_labels
-        return loss if labels is None else loss + pseudo_label_loss(logits[:, 1], labels, batch.flow)
+    def _default_head_loss(self, logits: Float[Tensor, "B 2 h w"], batch: TrainBatch) -> Float[Tensor, ""]:
+        """Returns the motion loss, plus the pseudo-label loss if the batch has pseudo-labels."""
+        loss = self._motion_loss(logits.softmax(1), batch)
+        if batch.pseudo_labels is not None:
+            loss = loss + pseudo_label_loss(logits[:, 1], batch.pseudo_labels, batch.flow)
+        return loss
 
     def _loss_with_probes(
         self, head: ResidualHead, probe: ObjectProbes, maps: Float[Tensor, "B C i j"], batch: TrainBatch
     ) -> Float[Tensor, ""]:
         """Returns the default head's loss, plus a term that trains its linear probes to segment on their own."""
-        prior = head.prior.linear(maps).float()
+        prior = head.prior.linear(maps).float()  # the built-in model's logits
         logits = enlarged(prior + probe(maps))
-        of_probes = self._motion_loss(as_regions(logits).softmax(1), batch) + RIDGE * probe.penalty().sum()
-        if (labels := batch.pseudo_labels) is not None:
-            of_probes = of_probes + label_losses(logits[:, 0], labels).mean()
-            if (others := head.validation_probes) is not None and batch.probe_weights is not None:
-                losses = patch_label_losses(prior + others(maps), labels) * batch.probe_weights
-                of_probes = of_probes + (losses.mean(0) + RIDGE * others.penalty()).sum()
+        probe_loss = self._motion_loss(as_regions(logits).softmax(1), batch) + RIDGE * probe.penalty().sum()
+        labels = batch.pseudo_labels
+        if labels is not None:
+            probe_loss = probe_loss + label_losses(logits[:, 0], labels).mean()
+            validation_probes = head.validation_probes
+            if validation_probes is not None and batch.probe_weights is not None:
+                losses = patch_label_losses(prior + validation_probes(maps), labels) * batch.probe_weights
+                probe_loss = probe_loss + (losses.mean(0) + RIDGE * validation_probes.penalty()).sum()
+        # Detached, so that the correction's loss does not train the probe.
         corrected = logits.detach() + head.correction(maps, batch.images, logits.shape[2:])
-        return self._default_loss(as_regions(corrected), batch) + PROBE_SCALE * of_probes
+        return self._default_head_loss(as_regions(corrected), batch) + PROBE_SCALE * probe_loss
 
 
 def make_optimizer(module: nn.Module, config: OptimizerConfig) -> torch.optim.AdamW:
     """Returns AdamW over the trainable parameters; norms, biases and queries get no weight decay."""
     decayed: list[nn.Parameter] = []
-    others: list[nn.Parameter] = []
+    undecayed: list[nn.Parameter] = []
     for name, parameter in module.named_parameters():
-        if parameter.requires_grad:
-            is_decayed = parameter.ndim > 1 and not name.endswith("queries")
-            (decayed if is_decayed else others).append(parameter)
+        if not parameter.requires_grad:
+            continue
+        if parameter.ndim > 1 and not name.endswith("queries"):
+            decayed.append(parameter)
+        else:
+            undecayed.append(parameter)
     groups = [
         {"params": decayed, "weight_decay": config.weight_decay},
-        {"params": others, "weight_decay": 0.0},
+        {"params": undecayed, "weight_decay": 0.0},
     ]
     is_on_gpu = next(module.parameters()).is_cuda
     return make_adamw(groups, config.learning_rate, fused=is_on_gpu)
@@ -203,7 +217,8 @@ class GraphedBackpropagation:
         """Works like `backpropagate`, but the next call overwrites the loss and the gradients."""
         self_trains = batch.progress >= SELF_TRAINING_FROM
         if self_trains != self._self_trains and not self._has_failed:
-            self._recorded, self._self_trains = backpropagate, self_trains  # frees the old graph's memory
+            self._self_trains = self_trains
+            self._recorded = backpropagate  # frees the old graph's memory
             try:
                 self._recorded = recorded(module, batch, precision)
             except RuntimeError as error:
@@ -235,12 +250,12 @@ def recorded(module: nn.Module, batch: TrainBatch, precision: Precision) -> Back
     gradients = [(parameter, parameter.grad) for parameter in module.parameters()]
 
     def replay(module: nn.Module, batch: TrainBatch, precision: Precision) -> Tensor:
-        places = static_batch.tensors()
-        given = batch.tensors()
-        if [each.shape for each in places] != [each.shape for each in given]:
+        graph_inputs = static_batch.tensors()
+        tensors = batch.tensors()
+        if [tensor.shape for tensor in graph_inputs] != [tensor.shape for tensor in tensors]:
             return backpropagate(module, batch, precision)
-        for place, tensor in zip(places, given, strict=True):
-            place.copy_(tensor)
+        for graph_input, tensor in zip(graph_inputs, tensors, strict=True):
+            graph_input.copy_(tensor)
         graph.replay()
         for parameter, gradient in gradients:
             parameter.grad = gradient
@@ -259,7 +274,7 @@ def train_step(
     precision: Precision = "auto",
     backward: Backpropagation = backpropagate,
 ) -> dict[str, float]:
-    """Updates the module once; returns `loss` and `gradient_norm` (before clipping).
+    """Takes one step towards the lowest mean loss (Eq. 5); returns `loss` and `gradient_norm` (before clipping).
 
     A batch whose loss or gradient is not finite changes nothing; its `gradient_norm` is not finite then, on every
     rank: the gradients of all ranks are averaged.
