@@ -30,7 +30,7 @@ from gwm.formats import ownership
 from gwm.formats.layouts import MANIFEST_PART
 from gwm.inputs.checksums import stamp_of
 from gwm.inputs.files import present
-from gwm.inputs.kinds import ARCHIVE_SUFFIXES, Source, suffix_of
+from gwm.inputs.kinds import ARCHIVE_SUFFIXES, KINDS, Source, suffix_of
 from gwm.io import storage
 from gwm.io.listing import in_order
 
@@ -62,7 +62,10 @@ class ShardEntry:
 
     unit: str
     source: str
-    """The name of the video or the images that the shard was made from."""
+    """The name of the unit's video or archive. For loose images, a label that begins with the first one's name.
+
+    A label cannot be split into names, which may contain any text. They are in the shard: `Dataset.photographs_in`.
+    """
     num_rows: int = 0
     num_bytes: int = 0
     """The shard's file size; 0 for a quarantined unit, which has no shard."""
@@ -80,14 +83,25 @@ class ShardEntry:
     @property
     def is_video(self) -> bool:
         """Whether the shard's rows are video frames. For images in an archive, `source` is the archive."""
-        return self.video_units > 0 and suffix_of(self.source.partition("?")[0]) not in ARCHIVE_SUFFIXES
+        if self.video_units <= 0:
+            return False
+        if not _is_named_like_an_archive(self.source):
+            return True
+        # In `pack.tar?version=2/a.mp4`, only the key tells the member from the rest of the query.
+        return "?" in self.source and self.input_name != self.source
 
     @property
     def input_name(self) -> str:
-        """The name of a video work unit's input file: the video itself, or the archive that contains it."""
-        parts = self.source.split("/")
-        names = ("/".join(parts[:count]) for count in range(len(parts), 0, -1))
-        return next((name for name in names if self.keys.startswith(name_digest(name))), self.source)
+        """The name of a video work unit's input file: the video itself, or the archive that contains it.
+
+        That is the path, `source` or one of its parents, whose hash the unit has recorded as its key.
+        """
+        path = self.source
+        while path:
+            if self.keys.startswith(name_digest(path)):
+                return path
+            path = path.rpartition("/")[0]
+        return self.source
 
     @property
     def content(self) -> bytes | None:
@@ -101,6 +115,14 @@ class ShardEntry:
     def is_done(self) -> bool:
         """Whether the unit of work produced a Parquet shard, rather than failing."""
         return self.num_bytes > 0
+
+
+def _is_named_like_an_archive(name: str) -> bool:
+    """Whether an input's name has an archive's suffix. A `?` begins a URL's query only after a known suffix."""
+    suffix = suffix_of(name.partition("?")[0])
+    if suffix not in KINDS and suffix not in ARCHIVE_SUFFIXES:
+        suffix = suffix_of(name)
+    return suffix in ARCHIVE_SUFFIXES
 
 
 SCHEMA = pa.schema(

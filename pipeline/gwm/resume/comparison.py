@@ -30,33 +30,43 @@ def was_video(manifest: Manifest, root: str, folder: str, pictures: Sequence[str
     """Whether an earlier run read this folder of images as a video; None if the folder is new."""
     if manifest.knows(name_below(folder, root)):
         return True
-    return False if len(manifest) and any(manifest.knows(name_below(url, root)) for url in pictures) else None
+    if len(manifest) and any(manifest.knows(name_below(url, root)) for url in pictures):
+        return False
+    return None
 
 
 class ResultMatcher:
     """Finds the results of inputs that are named relative to `root`, and remembers which results it has found."""
 
     def __init__(self, manifest: Manifest, root: str) -> None:
-        self._manifest, self._root, self._was_found = manifest, root, np.zeros(len(manifest), np.bool_)
+        self._manifest = manifest
+        self._root = root
+        self._was_found = np.zeros(len(manifest), np.bool_)
+        """For each position in the manifest, whether a lookup has returned its result."""
 
     def sift(self, sources: Sequence[Source]) -> tuple[Places, list[Source]]:
-        """Verifies inputs; returns the index positions of the images with just one, current mask, and all others."""
+        """Checks inputs for changes, and separates the unchanged images that have exactly one mask from the others.
+
+        Returns the positions of these images in the manifest, and all other inputs.
+        """
         self._manifest.verify(sources)
-        places = self._manifest.plain_places([s.name for s in sources], [s.size_bytes for s in sources])
-        places[[source.kind != "image" for source in sources]] = -1
-        self._was_found[places[places >= 0]] = True
-        return places[places >= 0], [sources[number] for number in np.flatnonzero(places < 0).tolist()]
+        names = [source.name for source in sources]
+        sizes = [source.size_bytes for source in sources]
+        positions = self._manifest.plain_places(names, sizes)  # -1 without exactly one current result
+        is_image = np.array([source.kind == "image" for source in sources], np.bool_)
+        is_finished_image = is_image & (positions >= 0)
+        finished_positions = positions[is_finished_image]
+        self._was_found[finished_positions] = True
+        others = [sources[index] for index in np.flatnonzero(~is_finished_image).tolist()]
+        return finished_positions, others
 
     def results_of(self, source: Source) -> list[tuple[Held, Outdated | None]]:
-        """Returns the work units of a verified input, the best first, each with the reason if it is outdated."""
-        held = self._manifest.find(source.name, source.size_bytes)
-        held.sort(key=lambda unit: (not unit.is_current, not unit.entry.is_done, unit.has_error))
-        results: list[tuple[Held, Outdated | None]] = []
-        for unit in held:
-            self._was_found[unit.place] = True
-            is_second = not unit.entry.video_units and unit.entry.unit != held[0].entry.unit
-            results.append((unit, "replaced" if not unit.is_current else "repeated" if is_second else None))
-        return results
+        """Returns the results of an input that `sift` has checked, the best first, each with why it is outdated."""
+        results = self._manifest.find(source.name, source.size_bytes)
+        results.sort(key=_best_first)
+        for result in results:
+            self._was_found[result.place] = True
+        return [(result, _why_outdated(result, best=results[0])) for result in results]
 
     def frame_names(self, folder: Source) -> list[str]:
         """Returns the names that a folder's frames have as still images; none if it cannot be listed."""
@@ -66,9 +76,11 @@ class ResultMatcher:
 
     def stills_in(self, video: Source) -> Iterator[tuple[str, ShardEntry]]:
         """Yields the name and the work unit of each frame of a folder that was also read as a still image."""
-        for name in self.frame_names(video) if video.kind == "frames" and self._has_stills else ():
-            for unit, _ in self.results_of(Source(url="", name=name, kind="image")):
-                yield name, unit.entry
+        if video.kind != "frames" or not self._has_stills:
+            return
+        for name in self.frame_names(video):
+            for result, _ in self.results_of(Source(url="", name=name, kind="image")):
+                yield name, result.entry
 
     def not_found(self) -> Iterator[tuple[ShardEntry, set[int]]]:
         """Yields each work unit with inputs that were not looked up, and the hashes of their names."""
@@ -76,4 +88,20 @@ class ResultMatcher:
 
     @cached_property
     def _has_stills(self) -> bool:
+        """Whether the output has a chunk of loose images, which is a unit without `video_units`."""
         return any(not entry.video_units for entry in self._manifest.entries)
+
+
+def _best_first(result: Held) -> tuple[bool, bool, bool]:
+    """Returns a sort key that prefers current results, then those with a shard, then those with a mask."""
+    return not result.is_current, not result.entry.is_done, result.has_error
+
+
+def _why_outdated(result: Held, *, best: Held) -> Outdated | None:
+    """Returns why one of an input's results is outdated, or None. Only videos and archives may have several units."""
+    if not result.is_current:
+        return "replaced"
+    is_image_chunk = not result.entry.video_units
+    if is_image_chunk and result.entry.unit != best.entry.unit:
+        return "repeated"
+    return None

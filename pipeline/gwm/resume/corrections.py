@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
+from typing import Any
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -19,18 +20,20 @@ from gwm.io.listing import in_order
 
 
 def correct_rows(
-    output: Dataset, shards: Sequence[tuple[ShardEntry, Sequence[Source]]], known: Manifest
+    output: Dataset, shards: Sequence[tuple[ShardEntry, Sequence[Source]]], manifest: Manifest
 ) -> None:
     """Corrects the rows of these inputs in their shards, and then records in the manifest that they are up to date."""
     entries = in_order(lambda shard: corrected_shard(output, *shard), shards, READERS)
-    write_part(output.url, [known.stamped(entry) for entry in entries if entry])
+    write_part(output.url, [manifest.stamped(entry) for entry in entries if entry])
 
 
 def corrected_shard(output: Dataset, entry: ShardEntry, inputs: Sequence[Source]) -> ShardEntry | None:
-    """Rewrites a shard if these inputs have other values by now. Returns its manifest row, or None if it is gone."""
+    """Rewrites a shard if its inputs' keys or columns have changed. Returns its manifest row, or None if it is gone."""
     if not entry.num_rows:
         return entry
-    if (data := storage.read_if_present(url := output.shard_url(entry.unit))) is None:
+    url = output.shard_url(entry.unit)
+    data = storage.read_if_present(url)
+    if data is None:
         return None
     try:
         table = pq.ParquetFile(pa.BufferReader(data), page_checksum_verification=True).read(use_threads=False)
@@ -38,27 +41,42 @@ def corrected_shard(output: Dataset, entry: ShardEntry, inputs: Sequence[Source]
         raise GwmError(f"{url} is damaged: gwm verify --repair removes it.") from error
     corrected = with_values(table, inputs, output.record.kept_types)
     if corrected is table:
-        found = shard_entry(entry.unit, data)
+        new_entry = shard_entry(entry.unit, data)
     else:
-        found = output.write_shard(entry.unit, corrected)
-        for note in misfit_notes([each.columns for each in inputs], output.record.kept_types):
+        new_entry = output.write_shard(entry.unit, corrected)
+        for note in misfit_notes([source.columns for source in inputs], output.record.kept_types):
             say_once(note)
-    return replace(found, versions=entry.versions or found.versions)
+    return replace(new_entry, versions=entry.versions or new_entry.versions)
 
 
 def with_values(table: pa.Table, inputs: Sequence[Source], types: Sequence[tuple[str, str]]) -> pa.Table:
     """Returns the table with the keys and columns of `inputs` in their rows; the very same one if it has them."""
-    rows = {
-        each.name: {**dict(each.columns), KEY: each.name if each.key is None else each.key} for each in inputs
-    }
-    names = table["source"].to_pylist()
-    for name, type_name in {**dict(types), KEY: "string"}.items():
-        is_taken = name != KEY and name in ROW_FIELDS and f"input_{name}" in table.schema.names
-        own = f"input_{name}" if is_taken else name
-        before = table[own].to_pylist()
-        values = (rows[row].get(name) if row in rows else old for row, old in zip(names, before, strict=True))
-        column = column_of(values, type_name)
-        if repr(column.to_pylist()) != repr(before):  # NaN does not equal itself
-            place = table.schema.get_field_index(own)
-            table = table.set_column(place, table.schema.field(place), column)
+    values_by_source = {source.name: _column_values(source) for source in inputs}
+    row_sources = table["source"].to_pylist()
+    column_types = dict(types)
+    column_types[KEY] = "string"
+    for name, type_name in column_types.items():
+        stored_name = _stored_name(name, table.schema)
+        old_values = table[stored_name].to_pylist()
+        new_values = list(old_values)
+        for row, source_name in enumerate(row_sources):
+            if source_name in values_by_source:
+                new_values[row] = values_by_source[source_name].get(name)
+        column = column_of(new_values, type_name)
+        if repr(column.to_pylist()) != repr(old_values):  # NaN does not equal itself
+            index = table.schema.get_field_index(stored_name)
+            table = table.set_column(index, table.schema.field(index), column)
     return table
+
+
+def _column_values(source: Source) -> dict[str, Any]:
+    """Returns an input's kept columns and its key, by column name. Without a key, its name serves as one."""
+    key = source.name if source.key is None else source.key
+    return {**dict(source.columns), KEY: key}
+
+
+def _stored_name(name: str, schema: pa.Schema) -> str:
+    """Returns a kept column's name in a shard, where it has a prefix if one of gwm's columns took that name."""
+    prefixed = f"input_{name}"
+    is_taken = name != KEY and name in ROW_FIELDS and prefixed in schema.names
+    return prefixed if is_taken else name

@@ -1,15 +1,16 @@
-"""Compares a job's inputs with what earlier runs did: what is finished, what is outdated, and what is gone."""
+"""Tells which results of earlier runs still hold for an input, and which are outdated. It changes no output.
+
+A unit whose entry has `video_units` belongs to one video or archive. Any other unit is a chunk of loose images.
+"""
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
-from functools import cache, cached_property
-from itertools import chain
+from dataclasses import replace
+from functools import cached_property
+from typing import NamedTuple
 
 from gwm.formats.dataset import Dataset
-from gwm.formats.input_index import Manifest
-from gwm.formats.manifest import READERS, ShardEntry, checked_url, checked_urls, name_hash
-from gwm.formats.names import delete_image_files
-from gwm.formats.side_files import SideFiles
+from gwm.formats.input_index import Held, Manifest
+from gwm.formats.manifest import READERS, ShardEntry, checked_url, checked_urls
 from gwm.inputs.kinds import KINDS, MISSING, Source, is_web, suffix_of
 from gwm.inputs.legacy_names import input_url
 from gwm.inputs.lists import name_today
@@ -17,218 +18,224 @@ from gwm.inputs.web import is_signed, public_url
 from gwm.io import storage
 from gwm.io.listing import in_order
 from gwm.resume.comparison import ResultMatcher, name_below
-from gwm.resume.corrections import correct_rows
 from gwm.resume.units import Input, Outcome, Settled, Status
 
-EARLIER: tuple[Status, ...] = ("skipped", "quarantined")
+EARLIER_STATUSES: tuple[Status, ...] = ("skipped", "quarantined")
+"""The statuses that a unit of an earlier run can have."""
 
 
-@dataclass(slots=True)
-class Findings:
-    """How a job's inputs differ from its output, besides the work that is left."""
+class ImageResults(NamedTuple):
+    """The results that earlier runs have of a still image."""
 
-    num_gone: int = 0
-    """The number of inputs of earlier runs that the job would name if they still existed."""
-    num_of_others: int = 0
-    """The number of inputs of earlier runs that the job does not name, and that may belong to other jobs."""
-    has_list: bool = False
-    has_unchecked: bool = False
-    """Whether a list names finished inputs that are remote, so that it is not known if they have changed."""
+    valid: Held | None
+    """The one result to keep, or None if the image must be processed."""
+    outdated: Sequence[Held]
+
+
+class VideoResults(NamedTuple):
+    """The units that earlier runs have of a video or archive."""
+
+    current: Sequence[ShardEntry]
+    """The units that were made from the file as it is now."""
+    settled: Sequence[ShardEntry]
+    """The current units that are not to be retried."""
+    outdated: Sequence[ShardEntry]
 
 
 class FinishedInputs:
-    """Looks up input files in the index of earlier runs' results; counts finished work and notes outdated results."""
+    """Looks up a job's inputs in the manifest of its output."""
 
-    def __init__(
-        self,
-        dataset: Dataset,
-        manifest: Manifest,
-        *,
-        retry: bool,
-        is_dry: bool = False,
-        frames: bool | None = None,
-    ) -> None:
-        """If `frames` says how folders of images are read, the results of reading them otherwise are outdated."""
-        self._dataset, self._manifest, self._retry, self._is_dry = dataset, manifest, retry, is_dry
-        self.findings = Findings()
-        self._comparison, self._frames = ResultMatcher(manifest, dataset.root), frames
-        self._outdated: dict[str, set[int] | None] = {}
-        """The units to remove, each with the hashes of its outdated images, or None for the whole unit."""
-        self._side_files, self._outdated_inputs = SideFiles(dataset), list[ShardEntry]()
-        """The outdated units of videos and archives, whose files go with them."""
-        self._outdated_images: list[str] = []
-        """Replaced images, whose PNG files go: an error or a run without `cutouts` would not overwrite them."""
-        self._counted: set[int] = set()
-        """Hashes of the units of still images that have been counted."""
-        self._counts = {status: Outcome(status=status, num_units=0) for status in EARLIER}
-        """Counts of earlier runs' units, by status, that the next `flush` yields."""
+    def __init__(self, output: Dataset, manifest: Manifest, *, retry: bool, frames: bool | None) -> None:
+        """Prepares the lookups.
 
-    def without_plain(self, sources: Sequence[Source]) -> Iterator[Source]:
-        """Yields the input files except images that are done and unchanged, and listed files that were deleted."""
-        sources = [s for s in sources if s.version != MISSING or not self._manifest.has_lost(s)]
-        plain, others = self._comparison.sift(sources)
-        if listed := [source for source in sources if source.size_bytes is None]:
-            self.findings.has_list = True
-            if len(self._manifest) and not self.findings.has_unchecked:
-                remote = [source.name for source in listed if not source.version]
-                self.findings.has_unchecked = bool((self._manifest.first_places(remote) >= 0).any())
-        self._count_units(self._manifest.units_at(plain))
-        yield from others
+        Args:
+            output: the job's output.
+            manifest: its index of finished inputs.
+            retry: whether images and frames without a mask are tried again.
+            frames: whether folders of images are read as videos, if the user has said so. The results of reading them
+                the other way are then outdated.
+        """
+        self._output = output
+        self._settings = output.record.settings
+        self._manifest = manifest
+        self._retry = retry
+        self._frames = frames
+        self._matcher = ResultMatcher(manifest, output.root)
 
-    def as_before(self, source: Source) -> Source:
-        """Returns an input URL with the name (maybe signed) and the kind (image or video) that earlier runs gave it."""
-        if source.size_bytes is not None or not len(self._manifest) or not is_web(source.url):
+    def without_deleted(self, sources: Sequence[Source]) -> list[Source]:
+        """Returns the inputs except the files that a list still names, but that were deleted after an earlier run."""
+        return [
+            source for source in sources if source.version != MISSING or not self._manifest.has_lost(source)
+        ]
+
+    def split_off_unchanged_images(self, sources: Sequence[Source]) -> tuple[list[ShardEntry], list[Source]]:
+        """Returns the chunks that hold the finished and unchanged images among `sources`, and all other inputs."""
+        positions, others = self._matcher.sift(sources)
+        return self._manifest.units_at(positions), others
+
+    def knows_any_without_version(self, sources: Sequence[Source]) -> bool:
+        """Whether one of these inputs has a result, but no storage version that would show a change."""
+        if not len(self._manifest):
+            return False
+        names = [source.name for source in sources if not source.version]
+        return bool((self._manifest.first_places(names) >= 0).any())
+
+    def as_recorded(self, source: Source) -> Source:
+        """Returns a listed web input with the name and kind that earlier runs gave it, and any other unchanged."""
+        is_from_list = source.size_bytes is None
+        if not is_from_list or not len(self._manifest) or not is_web(source.url):
             return source
-        if public_url(source.url) != source.url and not self._manifest.knows(source.name):
+        has_secrets = public_url(source.url) != source.url
+        if has_secrets and not self._manifest.knows(source.name):
             source = replace(source, name=self._former_names.get(source.name, source.name))
-        is_video = source.kind == "image" and any(
-            unit.entry.video_units for unit in self._manifest.find(source.name, None)
-        )
-        return replace(source, kind="video") if is_video else source
+        if source.kind == "image":
+            results = self._manifest.find(source.name, None)
+            if any(result.entry.video_units for result in results):
+                return replace(source, kind="video")
+        return source
 
     @cached_property
     def _former_names(self) -> dict[str, str]:
-        """Maps the names of web inputs to their names in the output, if these kept the URL's query."""
+        """Maps today's names of web inputs to their names in the output, if these kept the URL's query or login."""
         entries = self._manifest.entries
         names = [entry.input_name for entry in entries if entry.video_units]
-        if not self._dataset.record.settings.strips_url_queries:
-            of_photographs = (entry for entry in entries if not entry.video_units)
-            names += chain.from_iterable(in_order(self._dataset.photographs_in, of_photographs, READERS))
+        if not self._settings.strips_url_queries:
+            image_chunks = (entry for entry in entries if not entry.video_units)
+            for image_names in in_order(self._output.photographs_in, image_chunks, READERS):
+                names.extend(image_names)
         return {name_today(name): name for name in names if "?" in name or "@" in name}
 
-    def has_photograph(self, source: Source) -> bool:
-        """Whether an earlier run processed this version of the image. Marks its other results for removal.
+    def image_results(self, image: Source) -> ImageResults:
+        """Divides the results of a still image into at most one valid result, and the outdated ones."""
+        best_first = [result for result, _ in self._matcher.results_of(image)]
+        if best_first and self._is_valid(best_first[0], image):
+            return ImageResults(valid=best_first[0], outdated=best_first[1:])
+        return ImageResults(valid=None, outdated=best_first)
 
-        A signed URL that has failed is tried again, because it may have a new signature.
-        """
-        if not (held := [unit for unit, _ in self._comparison.results_of(source)]):
+    def _is_valid(self, result: Held, image: Source) -> bool:
+        """Whether a result was made from the image as it is now, and is not a failure to be tried again."""
+        if not result.is_current:
             return False
-        has_it = held[0].is_current and not (held[0].has_error and (self._retry or is_signed(source.url)))
-        for unit in held[has_it:]:
-            self._take_out(source.name, unit.entry)
-        if not has_it and not all(unit.has_error for unit in held):
-            self._outdated_images.append(source.name)
-        if has_it:
-            self._count_units([held[0].entry], num_errors=int(held[0].has_error))
-        return has_it
+        if not result.has_error:
+            return True
+        # A signed URL that has failed is always tried again, because it may have a new signature.
+        return not self._retry and not is_signed(image.url)
 
-    def _count_units(self, entries: Sequence[ShardEntry], num_errors: int = 0) -> None:
-        """Adds chunks of still images that earlier runs processed to the progress counts, each chunk only once."""
-        new = [entry for entry in entries if hash(entry.unit) not in self._counted]
-        self._counted.update(hash(entry.unit) for entry in new)
-        self._count(new, num_inputs=len(new), num_errors=num_errors)
-
-    def left_of_video(self, source: Source, max_units: int | None) -> Input | None:
-        """Returns the remaining work of a video or archive, or None. Marks a replaced file's results for removal."""
-        begun = []
-        for unit, outdated in self._comparison.results_of(source):
-            if outdated or not unit.entry.video_units:  # a stack's first page was once taken for a photograph
-                self._take_out(source.name, unit.entry)
+    def video_results(self, video: Source) -> VideoResults:
+        """Divides the units of a video or archive into current and outdated ones."""
+        current = []
+        outdated = []
+        for result, why_outdated in self._matcher.results_of(video):
+            # Earlier versions took the first page of a TIFF stack for a still image.
+            was_read_as_image = not result.entry.video_units
+            if why_outdated or was_read_as_image:
+                outdated.append(result.entry)
             else:
-                begun.append(unit.entry)
-        if self._frames or (not begun and self._dataset.record.settings.rechecks_frame_numbers):
-            for name, entry in self._comparison.stills_in(source):
-                self._take_out(name, entry)
-                self._outdated_images.append(name)
-        entries = [entry for entry in begun if not (self._retry and entry.num_errors)]
-        has_videos = source.kind != "archive" or any(entry.is_video for entry in begun)
-        is_unchecked = self._dataset.record.settings.rechecks_frame_numbers and (
-            checked_url(self._dataset.url, source.name) not in self._checked
-        )
-        has_all = max_units == 0 or (entries and len(entries) >= max(each.video_units for each in entries))
-        is_reread = bool(begun) and source.name in self._manifest.archives_to_reread
-        if has_all and not (is_unchecked and has_videos and begun) and not is_reread:
-            self._count(entries, num_inputs=1, num_errors=sum(entry.num_errors for entry in entries))
+                current.append(result.entry)
+        settled = [entry for entry in current if not entry.num_errors] if self._retry else current
+        return VideoResults(current, settled, outdated)
+
+    def stills_replaced_by(self, video: Source, results: VideoResults) -> Iterator[tuple[str, ShardEntry]]:
+        """Yields the name and chunk of each still image that is outdated because its folder is now this video."""
+        is_new_in_older_output = not results.current and self._settings.rechecks_frame_numbers
+        if self._frames or is_new_in_older_output:
+            yield from self._matcher.stills_in(video)
+
+    def is_replaced_by_stills(self, video_name: str, is_in_scope: Callable[[str], bool]) -> bool:
+        """Whether a video of an earlier run is a folder, all of whose frames this job reads as still images."""
+        is_file = suffix_of(video_name) in KINDS
+        if self._frames is not False or is_file:
+            return False
+        root = self._output.root
+        url = input_url(root, video_name)
+        if video_name == name_below(root, root) and not storage.exists(url):
+            url = root  # the input folder itself was the video
+        frame_names = self._matcher.frame_names(Source(url=url, name=video_name, kind="frames"))
+        return bool(frame_names) and all(map(is_in_scope, frame_names))
+
+    def remaining_work(self, video: Source, results: VideoResults, max_units: int | None) -> Input | None:
+        """Returns the work that a video or archive still needs, or None. A frame budget allows `max_units` more."""
+        is_unchecked = self._has_unchecked_frame_numbers(video)
+        needs_units = max_units != 0 and not _is_complete(results.settled)
+        needs_check = is_unchecked and _holds_video_frames(video, results.current)
+        needs_rereading = bool(results.current) and video.name in self._manifest.archives_to_reread
+        if not (needs_units or needs_check or needs_rereading):
             return None
-        settled: Settled = {entry.unit: (_status_of(entry), entry.num_errors) for entry in entries}
+        settled: Settled = {entry.unit: (_status_of(entry), entry.num_errors) for entry in results.settled}
         return Input(
-            sources=[source], settled=settled, begun=begun, max_units=max_units, is_unchecked=is_unchecked
+            sources=[video],
+            settled=settled,
+            begun=results.current,
+            max_units=max_units,
+            is_unchecked=is_unchecked,
         )
+
+    def _has_unchecked_frame_numbers(self, video: Source) -> bool:
+        """Whether an earlier version may have numbered a video's frames differently, and no run has checked that."""
+        if not self._settings.rechecks_frame_numbers:
+            return False
+        return checked_url(self._output.url, video.name) not in self._check_markers
 
     @cached_property
-    def _checked(self) -> set[str]:
-        return checked_urls(self._dataset.url)
+    def _check_markers(self) -> set[str]:
+        """The URLs of the files that mark a video's frame numbers as checked."""
+        return checked_urls(self._output.url)
 
-    def _take_out(self, name: str, entry: ShardEntry) -> None:
-        """Marks an input's result for removal: an image's row, or a whole unit of a video or archive."""
-        if entry.video_units:
-            self._outdated[entry.unit] = None
-            self._outdated_inputs.append(entry)
-        elif (hashes := self._outdated.setdefault(entry.unit, set())) is not None:
-            hashes.add(name_hash(name))
+    def not_looked_up(self) -> Iterator[tuple[ShardEntry, set[int]]]:
+        """Yields each unit with inputs whose results no lookup has returned, and the hashes of their names."""
+        return self._matcher.not_found()
 
-    def _is_read_as_stills(self, video: str, is_named: Callable[[str], bool]) -> bool:
-        """Whether a video of an earlier run is a folder, all of whose frames are still images of this job."""
-        if self._frames is not False or suffix_of(video) in KINDS:
-            return False
-        root, url = self._dataset.root, input_url(self._dataset.root, video)
-        is_root = video == name_below(root, root) and not storage.exists(url)
-        names = self._comparison.frame_names(Source(url=root if is_root else url, name=video, kind="frames"))
-        return bool(names) and not self.findings.has_list and all(map(is_named, names))
 
-    def look_for_gone(
-        self, is_mine: Callable[[int], bool], is_named: Callable[[str], bool], *, prune: bool
-    ) -> None:
-        """Counts the inputs that no longer exist. With `prune`, also marks their results for removal."""
-        counted, is_read_as_stills = set[int](), cache(self._is_read_as_stills)
-        for entry, missing in self._comparison.not_found():
-            if entry.is_video and all(map(is_mine, missing)) and is_read_as_stills(entry.source, is_named):
-                self._take_out(entry.source, entry)
-                continue
-            mine = {hashed for hashed in missing if is_mine(hashed)} - counted
-            if prune and (own := {*filter(is_mine, missing)}):
-                gone = self._prune(entry, own, is_named) - counted
-            else:  # a unit's photographs lie between those two, and so within what the job names
-                names = [entry.input_name] if entry.video_units else entry.source.split(" to ")
-                gone = mine if mine and all(map(is_named, names)) else set()
-            self._counts["skipped"].num_gone += len(gone)
-            self.findings.num_gone += len(gone)
-            self.findings.num_of_others += len(mine - gone)
-            counted |= mine if entry.video_units else set()
+class EarlierCounts:
+    """Counts the work of earlier runs, for a job's progress and summary."""
 
-    def _prune(self, entry: ShardEntry, missing: set[int], is_named: Callable[[str], bool]) -> set[int]:
-        """Removes the results of deleted input files that the job's input path covers; returns their names' hashes."""
-        names = [entry.input_name] if entry.video_units else self._dataset.photographs_in(entry)
-        gone = {name_hash(name): name for name in names if name_hash(name) in missing and is_named(name)}
-        for name in gone.values():
-            self._take_out(name, entry)
-        if not entry.video_units:
-            delete_image_files(gone.values(), self._dataset, [entry.unit])
-        return {*gone}
+    def __init__(self) -> None:
+        self._by_status = {status: Outcome(status=status, num_units=0) for status in EARLIER_STATUSES}
+        self._counted_chunks: set[int] = set()
+        """The hashes of the names of the chunks that have been counted."""
 
-    def flush(self, *, tidy: bool) -> Iterator[Outcome]:
-        """Yields counts of earlier runs' work seen since the last call, after it has corrected their `keep_columns`.
+    def add_image_chunks(self, chunks: Sequence[ShardEntry], num_errors: int = 0) -> None:
+        """Counts each chunk of still images that was not counted before as one unit and one input."""
+        uncounted = [chunk for chunk in chunks if hash(chunk.unit) not in self._counted_chunks]
+        self._counted_chunks.update(hash(chunk.unit) for chunk in uncounted)
+        self._add(uncounted, num_inputs=len(uncounted), num_errors=num_errors)
 
-        With `tidy`, it first deletes outdated results.
-        """
-        if (described := self._manifest.take_described()) and not self._is_dry:
-            correct_rows(self._dataset, described, self._manifest)
-        if tidy and self._outdated:
-            self._remove_outdated()
-        self._outdated, self._outdated_inputs, self._outdated_images = {}, [], []
-        for status, counts in self._counts.items():
+    def add_video(self, units: Sequence[ShardEntry]) -> None:
+        """Counts a video or archive as one input with these units."""
+        self._add(units, num_inputs=1, num_errors=sum(entry.num_errors for entry in units))
+
+    def add_gone(self, num_inputs: int) -> None:
+        """Counts inputs that have results, but no longer exist."""
+        self._by_status["skipped"].num_gone += num_inputs
+
+    def drain(self) -> Iterator[Outcome]:
+        """Yields the counts of each status that has any, and resets them."""
+        for status, counts in self._by_status.items():
             if counts.num_units or counts.num_inputs or counts.num_errors or counts.num_gone:
                 yield replace(counts, input_units=counts.num_units)
-                self._counts[status] = Outcome(status=status, num_units=0)
+                self._by_status[status] = Outcome(status=status, num_units=0)
 
-    def _remove_outdated(self) -> None:
-        """Deletes the files of outdated results, and then their rows: so a rerun finds what a kill has left."""
-        output = self._dataset
-        if videos := [entry for entry in self._outdated_inputs if entry.is_video]:
-            self._side_files.remove(videos)
-        of_images = [unit for unit, names in self._outdated.items() if names is not None]
-        delete_image_files(self._outdated_images, output, of_images)
-        for entry in (entry for entry in self._outdated_inputs if not entry.is_video):
-            delete_image_files(output.photographs_in(entry), output, [entry.unit])
-        output.remove(self._outdated, self._manifest)
+    def _add(self, units: Sequence[ShardEntry], *, num_inputs: int, num_errors: int) -> None:
+        """Counts each unit under its status, and the inputs and errors under that of the first unit."""
+        for entry in units:
+            self._by_status[_status_of(entry)].num_units += 1
+        first_status: Status = _status_of(units[0]) if units else "skipped"
+        self._by_status[first_status].num_inputs += num_inputs
+        self._by_status[first_status].num_errors += num_errors
 
-    def _count(self, entries: Sequence[ShardEntry], *, num_inputs: int, num_errors: int) -> None:
-        for entry in entries:
-            self._counts[_status_of(entry)].num_units += 1
-        of_input = _status_of(entries[0]) if entries else "skipped"
-        self._counts[of_input].num_inputs += num_inputs
-        self._counts[of_input].num_errors += num_errors
+
+def _is_complete(units: Sequence[ShardEntry]) -> bool:
+    """Whether these are all the units of a video or archive. Each of them records the total."""
+    return bool(units) and len(units) >= max(entry.video_units for entry in units)
+
+
+def _holds_video_frames(source: Source, units: Sequence[ShardEntry]) -> bool:
+    """Whether any of these units of a video or archive was made of a video's frames."""
+    if source.kind == "archive":
+        return any(entry.is_video for entry in units)
+    return bool(units)
 
 
 def _status_of(entry: ShardEntry) -> Status:
+    """Returns the status that a unit of an earlier run has in this one."""
     return "skipped" if entry.is_done else "quarantined"

@@ -1,6 +1,7 @@
 """Finds the images that have a mask in a shard, but lack their PNG or their cut-out."""
 
 import re
+from array import array
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -16,6 +17,7 @@ from gwm.io import storage
 from gwm.resume.to_do import JobInputs
 
 ARCHIVE_FOLDER = re.compile(f"(?:{'|'.join(map(re.escape, ARCHIVE_SUFFIXES))})/", re.IGNORECASE)
+"""Matches the end of a folder's name if it is named like an archive, as for the files of that archive's images."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,23 +29,36 @@ class LostFiles:
     """Hashes of the images' names."""
 
 
-class _Files:
+class _PngFiles:
     """The set of an output's PNG files, stored as 8-byte hashes of their URLs."""
 
     def __init__(self, output: Dataset) -> None:
-        self.in_archives = Counter[str]()
-        """The number of PNG files below each folder that is named like an archive."""
-        self._hashes = np.sort(np.fromiter(map(hash, self._listed(output)), np.int64))
+        self.count_by_archive = Counter[str]()
+        """The number of PNG files below each folder that is named like an archive, by its URL."""
+        hashes = array("q")
+        for url in storage.list_files(output.url):
+            if url.endswith(".png"):
+                hashes.append(hash(url))
+                self.count_by_archive.update(_archive_folders(url))
+        self._hashes = np.sort(np.frombuffer(hashes, np.int64))
 
-    def _listed(self, output: Dataset) -> Iterator[str]:
-        for url in (url for url in storage.list_files(output.url) if url.endswith(".png")):
-            self.in_archives.update(url[: found.end() - 1] for found in ARCHIVE_FOLDER.finditer(url))
-            yield url
+    def __contains__(self, url: str) -> bool:
+        index = self._hashes.searchsorted(hash(url))
+        return bool(index < len(self._hashes) and self._hashes[index] == hash(url))
 
     def has_all(self, urls: Iterable[str]) -> bool:
         """Whether the output has a PNG at each of these URLs."""
-        hashes = self._hashes
-        return all(each in hashes[(at := hashes.searchsorted(each)) : at + 1] for each in map(hash, urls))
+        return all(url in self for url in urls)
+
+
+def _archive_folders(url: str) -> list[str]:
+    """Returns the URLs of the folders above a file that are named like archives, without a final slash."""
+    return [url[: match.end() - 1] for match in ARCHIVE_FOLDER.finditer(url)]
+
+
+def _png_urls(name: str, output: Dataset, folders: Sequence[str]) -> list[str]:
+    """Returns the URL that an image's PNG file has in each of these folders of the output."""
+    return [file_url(name, folder, ".png", output.naming) for folder in folders]
 
 
 def lost_files(inputs: JobInputs, output: Dataset, folders: Sequence[str]) -> Iterator[LostFiles]:
@@ -51,46 +66,68 @@ def lost_files(inputs: JobInputs, output: Dataset, folders: Sequence[str]) -> It
 
     It uses one listing of the output, and the manifest. Images that share a stem may be reported needlessly.
     """
-    there, lost, archives = _Files(output), set[int](), set[str]()
-    by_stem: dict[str, str] = {}
-    for source in inputs if inputs.kinds & {"image", "archive"} else ():
+    existing = _PngFiles(output)
+    if inputs.kinds.isdisjoint({"image", "archive"}):
+        return
+    lacking_files, archive_names = _scan_inputs(inputs, output, folders, existing)
+    if not lacking_files and not archive_names:
+        return
+    archive_chunks = []
+    for entry in chain.from_iterable(map(entries_of, output.rows())):
+        if entry.source in archive_names:
+            archive_chunks.append(entry)
+        elif not entry.video_units:  # a chunk of loose images
+            lost = lacking_files.intersection(_images_with_masks(entry))
+            if lost:
+                yield LostFiles(entry.unit, frozenset(lost))
+    yield from _lost_in_archives(archive_chunks, output, folders, existing)
+
+
+def _scan_inputs(
+    inputs: JobInputs, output: Dataset, folders: Sequence[str], existing: _PngFiles
+) -> tuple[set[int], set[str]]:
+    """Returns the name hashes of the loose images that may lack a file, and the names of all archives."""
+    lacking_files: set[int] = set()
+    archive_names: set[str] = set()
+    image_by_png: dict[str, str] = {}
+    for source in inputs:
         if source.kind == "archive":
-            archives.add(source.name)
+            archive_names.add(source.name)
         if source.kind != "image":
             continue
-        urls = [file_url(source.name, folder, ".png", output.naming) for folder in folders]
-        if not there.has_all(urls):
-            lost.add(name_hash(source.name))
+        urls = _png_urls(source.name, output, folders)
+        if not existing.has_all(urls):
+            lacking_files.add(name_hash(source.name))
         elif output.naming == "stem":
-            stem = urls[0]
-            lost |= {name_hash(name) for name in (source.name, by_stem.get(stem)) if name and stem in by_stem}
-            by_stem[stem] = source.name
-    of_archives = []
-    for entry in chain.from_iterable(map(entries_of, output.rows() if lost or archives else ())):
-        keys = np.frombuffer(entry.keys, KEY)
-        if entry.source in archives:
-            of_archives.append(entry)
-        elif not entry.video_units and (
-            names := lost.intersection(keys["name"][keys["size"] < HAS_ERROR].tolist())
-        ):
-            yield LostFiles(entry.unit, frozenset(names))
-    yield from _lost_of_archives(of_archives, output, folders, there)
+            # Both a.jpg and a.bmp lead to a.png, and the listing does not show whose it is.
+            namesake = image_by_png.get(urls[0])
+            if namesake is not None:
+                lacking_files.add(name_hash(source.name))
+                lacking_files.add(name_hash(namesake))
+            image_by_png[urls[0]] = source.name
+    return lacking_files, archive_names
 
 
-def _lost_of_archives(
-    entries: Sequence[ShardEntry], output: Dataset, folders: Sequence[str], there: _Files
+def _images_with_masks(chunk: ShardEntry) -> list[int]:
+    """Returns the name hashes of the images of a chunk that were segmented without an error."""
+    keys = np.frombuffer(chunk.keys, KEY)
+    has_mask = keys["size"] < HAS_ERROR  # the flag is the highest bit of the size
+    name_hashes: list[int] = keys["name"][has_mask].tolist()
+    return name_hashes
+
+
+def _lost_in_archives(
+    chunks: Sequence[ShardEntry], output: Dataset, folders: Sequence[str], existing: _PngFiles
 ) -> Iterator[LostFiles]:
     """Yields, by shard, the archived images whose PNG files are missing. Reads a shard only if files are too few."""
-    num_masks = Counter[str]()
-    for entry in entries:
-        num_masks[entry.source] += entry.num_rows - entry.num_errors
-    for entry in entries:
-        counts = (there.in_archives[storage.join(folder, entry.source)] for folder in folders)
-        if min(counts) < num_masks[entry.source]:
-            names = frozenset(
-                name_hash(name)
-                for name in output.photographs_in(entry)
-                if not there.has_all(file_url(name, folder, ".png", output.naming) for folder in folders)
-            )
-            if names:
-                yield LostFiles(entry.unit, names)
+    masks_by_archive = Counter[str]()
+    for chunk in chunks:
+        masks_by_archive[chunk.source] += chunk.num_rows - chunk.num_errors
+    for chunk in chunks:
+        file_counts = [existing.count_by_archive[storage.join(folder, chunk.source)] for folder in folders]
+        if min(file_counts) >= masks_by_archive[chunk.source]:
+            continue
+        names = output.photographs_in(chunk)
+        lost = [name for name in names if not existing.has_all(_png_urls(name, output, folders))]
+        if lost:
+            yield LostFiles(chunk.unit, frozenset(map(name_hash, lost)))

@@ -17,6 +17,7 @@ from gwm.common.fingerprint import Scalar, digest
 from gwm.config import DecodeLimits
 from gwm.formats.dataset import Dataset
 from gwm.formats.input_index import Manifest
+from gwm.formats.manifest import ShardEntry
 from gwm.formats.record import INPUTS, DatasetRecord, read_record, update_record
 from gwm.inputs.checksums import UNKNOWN, checksum
 from gwm.inputs.files import READ_AT_ONCE, present, with_size
@@ -24,12 +25,16 @@ from gwm.inputs.kinds import Source, is_web
 from gwm.inputs.legacy_names import input_url
 from gwm.inputs.search import input_root
 from gwm.inputs.sources import find_images, matched_by
+from gwm.inputs.tables import BadListError, read_columns
 from gwm.io import storage
 from gwm.io.listing import in_order
 from gwm.resume.comparison import name_below
 from gwm_model.images import anchor_positions
 
-NUM_COMPARED, NUM_LISTED = 8, 64
+NUM_COMPARED = 8
+"""How many known inputs are taken from the output, and how many from a listing, to test a possible root."""
+NUM_LISTED = 64
+"""How many of a command's first inputs are searched for names that the output knows."""
 LEVELS = 3
 """How many parent folders are searched for a moved root, and how many trailing path components it may have kept."""
 
@@ -37,50 +42,79 @@ LEVELS = 3
 def follow_move(
     output: Dataset, spec: str, limits: DecodeLimits, manifest: Callable[[], Manifest], *, writes: bool = True
 ) -> Dataset:
-    """Returns the output dataset, with its input folder updated if `spec` names the same files in a new location."""
+    """Returns the output dataset, with its input folder updated if `spec` names the same files in a new location.
+
+    With `writes`, a move is also recorded in dataset.json. `manifest` is called only if `spec` names another folder.
+    """
     if not output.root or is_web(spec) or without_secrets(storage.absolute(spec)) == output.record.inputs:
         return output
-    if (folder := input_root(spec)) == output.root or not len(known := manifest()):
+    folder = input_root(spec)
+    if folder == output.root:
         return output
-    with suppress(GwmError):  # of another storage
-        if known.entries.has_source_in(f"{storage.path_from(folder, output.root)}/"):
-            return output
+    known = manifest()
+    if not len(known) or _has_results_from(folder, output, known):
+        return output
+    root = _find_root(output, known, spec, folder, limits)
+    if root is None or root == output.root:
+        return output
+    moved = _with_root(output, root, inputs=storage.absolute(spec) if root == folder else None)
+    if not writes:
+        return moved
+    update_record(output.url, moved.record.values, root=root, shared=moved.record.has_other_inputs)
+    say_once(f"gwm: the inputs of {output.url} have moved from {output.root} to {root}.", logging.INFO)
+    return Dataset.found(output.url) or moved
+
+
+def _has_results_from(folder: str, output: Dataset, known: Manifest) -> bool:
+    """Whether an earlier run has added inputs from this folder to the output."""
+    try:
+        path = storage.path_from(folder, output.root)
+    except GwmError:  # the folder is in another storage
+        return False
+    return known.entries.has_source_in(f"{path}/")
+
+
+def _find_root(output: Dataset, known: Manifest, spec: str, folder: str, limits: DecodeLimits) -> str | None:
+    """Returns the root under which `spec` names the output's known inputs, or None. `folder` is that of `spec`."""
+    is_matched = matched_by(spec)
+    names = _sample_names(output, known, limits)
+    for root in _candidates_near(folder, output.root):
+        urls = {name: input_url(root, name) for name in names}
+        matched_urls = {name: url for name, url in urls.items() if is_matched(url)}
+        if root == folder:
+            matched_urls |= _first_known_inputs(spec, folder, known, limits)
+        if _are_mostly_same(matched_urls, known, output.root):
+            return root
+    return None
+
+
+def _first_known_inputs(spec: str, folder: str, known: Manifest, limits: DecodeLimits) -> dict[str, str]:
+    """Returns the URLs, by name, of the first inputs of `spec` whose names below `folder` are in the manifest."""
 
     def was_video(url: str, _images: object) -> bool:
         return known.knows(name_below(url, folder))
 
-    is_named, names = matched_by(spec), _some_names(known)
-    for root in dict.fromkeys(_places_near(folder, output.root)):
-        pairs = [(name, url) for name in names if is_named(url := input_url(root, name))]
-        if root == folder:
-            with suppress(GwmError):
-                listed = islice(find_images(spec, frames=was_video, archives=True, limits=limits), NUM_LISTED)
-                pairs += [(each.name, each.url) for each in listed if known.knows(each.name)][:NUM_COMPARED]
-        if _are_same(pairs, known, output.root):
-            if root != output.root:
-                moved = _moved(output, root, storage.absolute(spec) if root == folder else None)
-                if not writes:
-                    return moved
-                update_record(
-                    output.url, moved.record.values, root=root, shared=moved.record.has_other_inputs
-                )
-                say_once(
-                    f"gwm: the inputs of {output.url} have moved from {output.root} to {root}.", logging.INFO
-                )
-                return Dataset.found(output.url) or moved
-            break
-    return output
+    try:
+        listing = find_images(spec, frames=was_video, archives=True, limits=limits)
+        sources = [source for source in islice(listing, NUM_LISTED) if known.knows(source.name)]
+    except GwmError:
+        return {}
+    return {source.name: source.url for source in sources[:NUM_COMPARED]}
 
 
 def with_inputs_nearby(output: Dataset) -> Dataset:
     """Returns the output dataset, with its input folder updated if that is gone and its files lie near the output."""
     if not output.root or not storage.is_local(output.root) or storage.exists(output.root):
         return output
-    roots = [root for root in dict.fromkeys(_places_near(output.url, output.root)) if _is_there(root)]
-    known = Manifest(rows=output.rows() if roots else ())
+    roots = [root for root in _candidates_near(output.url, output.root) if _is_there(root)]
+    if not roots:
+        return output
+    known = Manifest(rows=output.rows())
+    names = _sample_names(output, known, DecodeLimits())
     for root in roots:
-        if _are_same([(name, input_url(root, name)) for name in _some_names(known)], known, output.root):
-            return _moved(output, root)
+        urls = {name: input_url(root, name) for name in names}
+        if _are_mostly_same(urls, known, output.root):
+            return _with_root(output, root)
     return output
 
 
@@ -89,9 +123,10 @@ def nearby(path: str, output: str) -> str:
     if not storage.is_local(path) or storage.exists(path):
         return path
     name = posixpath.basename(path)
-    return next(
-        (each for each in _places_near(output, path) if each.endswith(f"/{name}") and _is_there(each)), path
-    )
+    for candidate in _candidates_near(output, path):
+        if candidate.endswith(f"/{name}") and _is_there(candidate):
+            return candidate
+    return path
 
 
 def follow_inputs(
@@ -101,14 +136,17 @@ def follow_inputs(
 
     `masks` is an existing output of the same images, whose record was already updated for the move.
     """
-    record, now = read_record(model), without_secrets(storage.absolute(images))
-    if record is None or record.kind != "model" or record.inputs in ("", now):
+    record = read_record(model)
+    new_path = without_secrets(storage.absolute(images))
+    if record is None or record.kind != "model" or record.inputs in ("", new_path):
         return False
-    is_same = (masks is not None and masks.record.inputs == now) or record.listing == listing_digest(sources)
-    is_same = is_same or (not record.listing and _has_moved(record.inputs, now))
-    if is_same and writes:
-        update_record(model, {**record.values, "images": now}, stamps="")
-    return is_same
+    have_masks_followed = masks is not None and masks.record.inputs == new_path
+    has_moved = have_masks_followed or record.listing == listing_digest(sources)
+    if not has_moved and not record.listing:  # without a recorded listing, only the paths can tell
+        has_moved = _has_moved(record.inputs, new_path)
+    if has_moved and writes:
+        update_record(model, {**record.values, "images": new_path}, stamps="")
+    return has_moved
 
 
 def listing_digest(sources: Iterable[Source]) -> str:
@@ -122,7 +160,7 @@ def stamps_digest(sources: Iterable[Source]) -> str:
 
 
 def change_since_training(model: DatasetRecord, images: str, sources: Iterable[Source]) -> str:
-    """Says in a phrase how the first inputs differ from those that a model was trained on; empty if they do not."""
+    """Returns a phrase on how the first inputs differ from those that a model was trained on; empty if they do not."""
     first = [*islice(sources, READ_AT_ONCE)]
     if model.listing and model.listing != listing_digest(first):
         return f"inputs in {images} were added, removed or changed"
@@ -132,60 +170,102 @@ def change_since_training(model: DatasetRecord, images: str, sources: Iterable[S
 
 def with_moved_files(values: Mapping[str, Scalar], begun: DatasetRecord) -> dict[str, Scalar]:
     """Returns a job's options with moved weights and flow files at their former paths, so shard names stay the same."""
-    paths = (key for key in values if key.endswith((".weights", ".files")))
-    moved = (key for key in paths if _has_moved(begun.text(key) or "", str(values[key])))
-    return {**values, **{key: begun.values[key] for key in moved}}
+    restored = dict(values)
+    for key, value in values.items():
+        is_path = key.endswith((".weights", ".files"))
+        if is_path and _has_moved(begun.text(key) or "", str(value)):
+            restored[key] = begun.values[key]
+    return restored
 
 
 def _has_moved(before: str, now: str) -> bool:
     """Whether the local path `before` is gone, and `now` is another path with the same base name."""
-    is_other = "/" in before and before != now and posixpath.basename(before) == posixpath.basename(now)
-    return is_other and storage.is_local(before) and not storage.exists(before.partition("{")[0])
+    if "/" not in before or before == now or posixpath.basename(before) != posixpath.basename(now):
+        return False
+    fixed_start = before.partition("{")[0]  # the path of flow files is a template
+    return storage.is_local(before) and not storage.exists(fixed_start)
 
 
-def _moved(output: Dataset, root: str, inputs: str | None = None) -> Dataset:
+def _with_root(output: Dataset, root: str, inputs: str | None = None) -> Dataset:
     """Returns the output dataset with `root` as its input folder. Unless given, the `inputs` path moves along."""
     if inputs is None:
         inputs = output.record.inputs
         with suppress(GwmError):
             inputs = storage.follow(root, storage.path_from(inputs, output.root))
-    values = {
-        key: without_secrets(inputs) if key in INPUTS else value
-        for key, value in output.record.values.items()
-    }
+    values = dict(output.record.values)
+    for key in INPUTS:
+        if key in values:
+            values[key] = without_secrets(inputs)
     # A list of another name may be another list, which has some of the same entries.
-    has_other_inputs = (
-        output.record.has_other_inputs or output.record.inputs[len(output.root) :] != inputs[len(root) :]
-    )
+    former_name = output.record.inputs[len(output.root) :]
+    new_name = inputs[len(root) :]
+    has_other_inputs = output.record.has_other_inputs or former_name != new_name
     record = replace(
         output.record, root=root, inputs=inputs, values=values, has_other_inputs=has_other_inputs
     )
     return replace(output, root=root, record=record)
 
 
-def _places_near(place: str, former: str) -> Iterator[str]:
-    """Yields folders that moved inputs may be in: `place` and its parents, each also with the end of `former` added."""
-    names = [name for name in former.rpartition("://")[2].split("/") if name]
+def _candidates_near(folder: str, former_url: str) -> list[str]:
+    """Returns where `former_url` may have moved: to `folder` or its parents, or below them with its last components.
+
+    For the folder `/new/out` and the former `/old/in`, these are `/new/out`, `/new/out/in`, `/new/out/old/in`, `/new`,
+    `/new/in` and `/new/old/in`.
+    """
+    former_path = former_url.rpartition("://")[2]
+    components = [name for name in former_path.split("/") if name]
+    candidates = []
+    for parent in _folder_and_parents(folder):
+        for num_kept in range(min(LEVELS, len(components)) + 1):
+            ending = components[len(components) - num_kept :]
+            candidates.append(storage.join(parent, *ending))
+    return list(dict.fromkeys(candidates))
+
+
+def _folder_and_parents(folder: str) -> Iterator[str]:
+    """Yields a folder and its nearest parents, but neither the file system's root nor anything above a bucket."""
     for _ in range(LEVELS + 1):
-        yield from (
-            storage.join(place, *names[len(names) - count :]) for count in range(min(LEVELS, len(names)) + 1)
-        )
-        place, slash, _ = place.rpartition("/")
-        if not slash or not place or place.endswith("/"):
+        yield folder
+        folder = folder.rpartition("/")[0]
+        if not folder or folder.endswith("/"):
             return
 
 
-def _some_names(known: Manifest) -> list[str]:
-    entries = (known.entries[place] for place in anchor_positions(len(known.entries), NUM_COMPARED))
-    names = (
-        entry.input_name if entry.video_units else entry.source.partition(" to ")[0] for entry in entries
-    )
-    return [*dict.fromkeys(name for name in names if known.knows(name))]
+def _sample_names(output: Dataset, known: Manifest, limits: DecodeLimits) -> list[str]:
+    """Returns the names of a few inputs that have results, from units that are spread evenly over the manifest."""
+    names = []
+    for index in anchor_positions(len(known.entries), NUM_COMPARED):
+        entry = known.entries[index]
+        name: str | None
+        if entry.video_units:
+            name = entry.input_name
+        elif known.knows(entry.source):  # a chunk of one image is named after it
+            name = entry.source
+        else:
+            name = _read_first_name(output, entry, limits)
+        if name is not None and known.knows(name):
+            names.append(name)
+    return list(dict.fromkeys(names))
 
 
-def _are_same(pairs: Iterable[tuple[str, str]], known: Manifest, former_root: str) -> bool:
+def _read_first_name(output: Dataset, chunk: ShardEntry, limits: DecodeLimits) -> str | None:
+    """Reads the name of a chunk's first image from its shard; None if that is missing or damaged.
+
+    It reads in the sandbox, because export and evaluation may get untrusted shards.
+    """
+    if not chunk.num_rows:
+        return None
+    url = output.shard_url(chunk.unit)
+    with suppress(UnitError, BadListError), present(url):
+        names = read_columns(url, ["source"], limits)["source"]
+        if names:
+            return str(names[0])
+    return None
+
+
+def _are_mostly_same(urls: Mapping[str, str], known: Manifest, former_root: str) -> bool:
     """Whether most existing files at these URLs have the size and checksum that earlier runs stored for their names."""
-    answers = [*in_order(lambda pair: _is_same(*pair, known, former_root), dict(pairs).items())]
+    answers = list(in_order(lambda name: _is_same(name, urls[name], known, former_root), urls))
     return answers.count(True) > answers.count(False)
 
 
@@ -196,15 +276,19 @@ def _is_same(name: str, url: str, known: Manifest, former_root: str) -> bool | N
     if not _is_there(url):
         return None
     source = Source(url=url, name=name, kind="frames" if storage.is_folder(url) else "video")
-    if not known.current(source if source.kind == "frames" else with_size(source)):
+    sized_source = source if source.kind == "frames" else with_size(source)
+    if not known.current(sized_source):
         return False
-    expected, former = known.checksum_of(name), input_url(former_root, name)
-    if expected == UNKNOWN and storage.is_local(former) and _is_there(former):  # an earlier version kept none
-        expected = checksum(replace(source, url=former))
+    expected = known.checksum_of(name)
+    if expected == UNKNOWN:  # an earlier version kept none, but the original may still exist
+        former_url = input_url(former_root, name)
+        if storage.is_local(former_url) and _is_there(former_url):
+            expected = checksum(replace(source, url=former_url))
     return expected in (UNKNOWN, checksum(source))
 
 
 def _is_there(url: str) -> bool:
+    """Whether a file or folder exists. One that cannot be reached counts as missing."""
     with suppress(UnitError, GwmError), present(url):
         return storage.exists(url)
     return False

@@ -4,7 +4,7 @@ import heapq
 import math
 import os
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cache
@@ -23,13 +23,13 @@ from gwm.inputs.kinds import Source, member_at
 from gwm.inputs.recordings import recordings_of, without_resolution
 from gwm.io import storage
 from gwm.io.listing import in_order
-from gwm.resume.budget import MAX_COUNT, FramesOfClips, levelled
+from gwm.resume.budget import COST_DECIMALS, MAX_COUNT, Counts, FramesOfClips, levelled
 
-NEAR_ENOUGH = 0.02
+NEGLIGIBLE_REMAINDER = 0.02
 """A remainder of the frame budget below this fraction is not worth another round."""
-MOST_READ = 20_000
+MAX_FILES_READ = 20_000
 """The most local files that are opened because another one has their size. Among more, that is mostly chance."""
-FINEST_STEP = 16
+STEP_DIVISOR = 16
 """An input gets a sixteenth of its clips at once, so that even a huge budget is shared out in few steps."""
 
 
@@ -38,66 +38,112 @@ class RecordingGroups:
     """Which inputs show the same recording. An input that is not named here is a recording of its own."""
 
     copies: Mapping[str, str] = field(default_factory=dict)
-    """The inputs that repeat another one, identically or in another resolution, each with that one."""
+    """The inputs that repeat another one, identically or in another resolution, each with the name of that one."""
     shared: Mapping[str, str] = field(default_factory=dict)
-    """The inputs that have their recording in common with others, each with its name."""
+    """The inputs that have their recording in common with others, each with the recording's name."""
 
-    @staticmethod
-    def of(sources: Sequence[Source], manifest: Manifest, checksums: dict[str, int]) -> "RecordingGroups":
-        """Compares the inputs' names and contents. `checksums` keeps what was read, by URL, for the next call."""
-        contents = _contents(sources, checksums)
-        by_name = recordings_of({source.name: contents.get(source.url) for source in sources})
-        sizes = Counter(by_name.values())
-        several = [source for source in sources if sizes[by_name[source.name]] > 1]
-        # What has flow already is the original; of the others, the smallest file is the fastest to decode.
-        several.sort(key=lambda each: (not _has_flow(each, manifest), each.size_bytes or 0, each.name))
-        originals, copies = dict[Hashable, str](), dict[str, str]()
-        for source in several:
-            marks: list[Hashable] = [without_resolution(source.name)]
-            marks += [(contents[source.url], source.span_s)] if source.url in contents else []
-            original = next((originals[mark] for mark in marks if mark in originals), source.name)
-            originals |= {mark: original for mark in marks if mark not in originals}
-            copies |= {source.name: original} if original != source.name else {}
-        return RecordingGroups(copies, {source.name: by_name[source.name] for source in several})
+    def recording_of(self, name: str) -> str:
+        """Returns the name of the recording that an input shows."""
+        return self.shared.get(name, name)
 
     def num_shares(self, num_videos: int) -> int:
-        """Into how many parts a budget is cut, so that the first frames of all clips fit their recordings' shares.
+        """Returns into how many parts to cut a budget, so that each video's first pass fits its recording's share.
 
         A recording's share is cut by a power of two, because each pass over a whole video doubles its frames.
         """
-        sizes = Counter(recording for name, recording in self.shared.items() if name not in self.copies)
-        if not (cut := [size for size in sizes.values() if size > 1]):
+        videos_by_recording = Counter(
+            recording for name, recording in self.shared.items() if name not in self.copies
+        )
+        group_sizes = [size for size in videos_by_recording.values() if size > 1]
+        if not group_sizes:
             return num_videos
-        return (num_videos - sum(cut) + len(cut)) << math.ceil(math.log2(sum(cut) / len(cut)))
+        num_recordings = num_videos - sum(group_sizes) + len(group_sizes)
+        mean_group_size = sum(group_sizes) / len(group_sizes)
+        parts_per_recording: int = 2 ** math.ceil(math.log2(mean_group_size))
+        return num_recordings * parts_per_recording
+
+
+def group_recordings(
+    sources: Sequence[Source], manifest: Manifest, checksums: dict[str, int]
+) -> RecordingGroups:
+    """Groups inputs into recordings by name and content. `checksums` keeps what was read, by URL, for the next call."""
+    content_ids = _content_ids(sources, checksums)
+    recording_by_name = recordings_of({source.name: content_ids.get(source.url) for source in sources})
+    group_sizes = Counter(recording_by_name.values())
+    grouped = [source for source in sources if group_sizes[recording_by_name[source.name]] > 1]
+    # What has flow already is the original; of the others, the smallest file is the fastest to decode.
+    grouped.sort(key=lambda source: (not _has_flow(source, manifest), source.size_bytes or 0, source.name))
+    return RecordingGroups(
+        copies=_find_copies(grouped, content_ids),
+        shared={source.name: recording_by_name[source.name] for source in grouped},
+    )
+
+
+def _find_copies(sources: Sequence[Source], content_ids: Mapping[str, Hashable]) -> dict[str, str]:
+    """Maps the name of each input that repeats an earlier one, in any resolution, to the name of that original."""
+    original_by_identity: dict[Hashable, str] = {}
+    copies = {}
+    for source in sources:
+        identities: list[Hashable] = [without_resolution(source.name)]
+        if source.url in content_ids:
+            identities.append((content_ids[source.url], source.span_s))
+        seen = [identity for identity in identities if identity in original_by_identity]
+        original = original_by_identity[seen[0]] if seen else source.name
+        for identity in identities:
+            original_by_identity.setdefault(identity, original)
+        if original != source.name:
+            copies[source.name] = original
+    return copies
 
 
 def _has_flow(source: Source, manifest: Manifest) -> bool:
+    """Whether an earlier run has written a shard for an input as it is now."""
     return any(entry.is_done for entry in manifest.current(source))
 
 
-def _contents(sources: Sequence[Source], checksums: dict[str, int]) -> dict[str, Hashable]:
+def _content_ids(sources: Sequence[Source], checksums: dict[str, int]) -> dict[str, Hashable]:
     """Returns, by URL, a value that identical files share, for those that have the size of another one.
 
-    In a bucket that is the ETag, which costs no request. Local files are read, most of them only in part.
+    In a bucket that is the ETag, which costs no request. Local files are read, and `checksums` keeps the results.
     """
-    files = {each.url: each for each in sources if each.version and not member_at(each.url)}
-    by_size = defaultdict[int, list[Source]](list)
+    content_ids: dict[str, Hashable] = {}
+    local_files = []
+    for source in _files_of_repeated_size(sources):
+        if "://" not in source.url:
+            local_files.append(source)
+        elif _has_content_version(source):
+            content_ids[source.url] = (source.size_bytes, source.version)
+    if len(local_files) > MAX_FILES_READ:
+        return content_ids
+    unread = [source for source in local_files if source.url not in checksums]
+    checksums.update(_checksums_of_likely_copies(unread))
+    for source in local_files:
+        if checksums[source.url] != UNKNOWN:
+            content_ids[source.url] = (source.size_bytes, checksums[source.url])
+    return content_ids
+
+
+def _files_of_repeated_size(sources: Sequence[Source]) -> Iterator[Source]:
+    """Yields the files that have the same size as another, among those with a version and outside archives."""
+    files = {source.url: source for source in sources if source.version and not member_at(source.url)}
+    files_by_size = defaultdict[int, list[Source]](list)
     for source in map(_sized, files.values()):
-        by_size[source.size_bytes or 0].append(source)
-    alike = [source for size, own in by_size.items() if size and own[1:] for source in own]
-    local = [source for source in alike if "://" not in source.url]
-    contents: dict[str, Hashable] = {
-        each.url: (each.size_bytes, each.version) for each in alike if "://" in each.url and _is_hash(each)
-    }
-    if len(local) <= MOST_READ:
-        unread = [source for source in local if source.url not in checksums]
-        middles = [*in_order(_middle, unread)]
-        counts = Counter(middles)
-        same = [source for source, middle in zip(unread, middles, strict=True) if counts[middle] > 1]
-        checksums |= {source.url: UNKNOWN for source in unread}
-        checksums |= zip((source.url for source in same), in_order(checksum, same), strict=True)
-        contents |= {s.url: (s.size_bytes, checksums[s.url]) for s in local if checksums[s.url] != UNKNOWN}
-    return contents
+        if source.size_bytes:
+            files_by_size[source.size_bytes].append(source)
+    for same_size in files_by_size.values():
+        if len(same_size) > 1:
+            yield from same_size
+
+
+def _checksums_of_likely_copies(files: Sequence[Source]) -> dict[str, int]:
+    """Returns each file's checksum by URL, or UNKNOWN if a sample of its middle already differs from all others."""
+    samples = list(in_order(_sample_middle, files))
+    occurrences = Counter(samples)
+    likely_copies = [file for file, sample in zip(files, samples, strict=True) if occurrences[sample] > 1]
+    checksums = {file.url: UNKNOWN for file in files}
+    for file, value in zip(likely_copies, in_order(checksum, likely_copies), strict=True):
+        checksums[file.url] = value
+    return checksums
 
 
 def _sized(source: Source) -> Source:
@@ -108,20 +154,21 @@ def _sized(source: Source) -> Source:
     return with_size(source)
 
 
-def _is_hash(source: Source) -> bool:
+def _has_content_version(source: Source) -> bool:
     """Whether a remote file's version follows from its content, and is not, say, a time."""
-    return MD5.match(source.version) is not None or (
-        source.kind == "frames" and source.url.partition("://")[0] in storage.S3
-    )
+    if MD5.match(source.version):
+        return True
+    protocol = source.url.partition("://")[0]
+    return source.kind == "frames" and protocol in storage.S3
 
 
-def _middle(source: Source) -> tuple[int | None, int]:
-    start = max(0, (source.size_bytes or 0) - SAMPLE_BYTES) // 2
-    with suppress(UnitError), present(source.url):
-        if source.kind != "frames":
-            return source.size_bytes, checksum_of_bytes(
-                storage.read_bytes(source.url, start, start + SAMPLE_BYTES)
-            )
+def _sample_middle(source: Source) -> tuple[int | None, int]:
+    """Returns a file's size and the checksum of its middle bytes, which is UNKNOWN for a folder or after an error."""
+    if source.kind != "frames":
+        start = max(0, (source.size_bytes or 0) - SAMPLE_BYTES) // 2
+        with suppress(UnitError), present(source.url):
+            sample = storage.read_bytes(source.url, start, start + SAMPLE_BYTES)
+            return source.size_bytes, checksum_of_bytes(sample)
     return source.size_bytes, UNKNOWN
 
 
@@ -147,11 +194,34 @@ class Shares:
 class _Unfinished(NamedTuple):
     """An input that can have more clips. Such inputs sort by the hash of their names, which decides ties."""
 
-    hashed: int
+    name_hash: int
     name: str
-    have: int
-    most: int
+    num_clips: int
+    max_clips: int
     is_archive: bool
+
+
+class _QueuedInput(NamedTuple):
+    """An input in the heap of its recording, where the one with the fewest clips comes first."""
+
+    num_clips: int
+    input_index: int
+
+
+class _QueuedRecording(NamedTuple):
+    """A recording in a heap, where the one with the fewest frames comes first."""
+
+    num_frames: float
+    """For an archive, these are the frames per video."""
+    tie_breaker: int
+    inputs: list[_QueuedInput]
+    """The heap of its inputs that can have more clips."""
+
+
+def parse_part(part: str | None) -> tuple[int, int]:
+    """Returns the two numbers of the option `part=3/8`. A job without it is part 1 of 1."""
+    number, num_parts = (part or "1/1").split("/")
+    return int(number), int(num_parts)
 
 
 def share_budget(
@@ -159,82 +229,157 @@ def share_budget(
     sources: Sequence[Source],
     manifest: Manifest,
     recordings: RecordingGroups,
-    videos_of_an_archive: Callable[[], int],
+    videos_per_archive: Callable[[], int],
 ) -> Shares:
     """Shares what is left of `max_frames` among the inputs. Those with the fewest frames come first."""
-    num_parts = int((config.part or "1/1").partition("/")[2])
-    budget = min(config.max_frames or MAX_COUNT, MAX_COUNT) // num_parts
-    had, unfinished = Counter[str](), []
-    for source in sources:
-        if held := manifest.current(source):
-            had[recordings.shared.get(source.name, source.name)] += sum(entry.num_rows for entry in held)
-        in_all = max((entry.video_units for entry in held), default=budget + 1)
-        if len(held) < in_all and source.name not in recordings.copies:
-            is_archive = source.kind == "archive"
-            unfinished.append(_Unfinished(name_hash(source.name), source.name, len(held), in_all, is_archive))
-    num_frames, notes = had.total(), _copies_in_words(recordings)
+    budget = _budget_of_part(config)
+    frames_by_recording, unfinished = _progress_so_far(sources, manifest, recordings, budget)
+    used_frames = frames_by_recording.total()
+    notes = [_note_on_copies(recordings.copies)] if recordings.copies else []
     if not unfinished:
-        return Shares(num_frames=num_frames, copies=recordings.copies, notes=notes)
-    unfinished.sort()
-    have, most, are_archives = map(np.array, [*zip(*unfinished, strict=True)][2:])
-    frames, more, videos = FramesOfClips(config.decode), np.zeros_like(have), np.ones_like(have)
-    if not (num_frames and budget - num_frames < NEAR_ENOUGH * budget):
-        if config.decode.spread_frames and are_archives.any():
-            videos[are_archives] = videos_of_an_archive()
-        one_clip = int(frames(have.max() + 1) - frames(have.max()))
-        left = budget - num_frames if num_frames else max(budget, one_clip)
-        if recordings.shared:
-            more[:] = _by_recording(unfinished, videos.tolist(), recordings, had, left, frames)
+        return Shares(num_frames=used_frames, copies=recordings.copies, notes=notes)
+
+    frames = FramesOfClips(config.decode)
+    num_clips = np.array([video.num_clips for video in unfinished])
+    max_clips = np.array([video.max_clips for video in unfinished])
+    is_archive = np.array([video.is_archive for video in unfinished])
+    num_videos = np.ones_like(num_clips)
+    frames_left = budget - used_frames
+    if not used_frames:  # even the smallest budget gives one clip
+        frames_left = max(budget, int(frames.next_clip(num_clips.max())))
+    is_used_up = used_frames > 0 and frames_left < NEGLIGIBLE_REMAINDER * budget
+    if not is_used_up and config.decode.spread_frames and is_archive.any():
+        num_videos[is_archive] = videos_per_archive()
+
+    if is_used_up:
+        added_clips = np.zeros_like(num_clips)
+    elif recordings.shared:
+        queue = _queue_recordings(unfinished, num_videos.tolist(), recordings, frames_by_recording)
+        added_clips = _share_by_recording(queue, max_clips.tolist(), num_videos.tolist(), frames_left, frames)
+    else:
+        added_clips = levelled(num_clips, max_clips, frames_left, frames, num_videos)
+
+    total_clips = num_clips + added_clips
+    left_out = [unfinished[index].name for index in np.flatnonzero(total_clips == 0).tolist()]
+    if left_out:
+        added_frames = round(frames.added(num_clips, total_clips, num_videos).sum())
+        notes.append(_note_on_left_out(config, left_out, used_frames + added_frames, frames))
+    clips = {
+        video.name: count for video, count in zip(unfinished, added_clips.tolist(), strict=True) if count
+    }
+    return Shares(clips=clips, num_frames=used_frames, copies=recordings.copies, notes=notes)
+
+
+def _budget_of_part(config: PrepareConfig) -> int:
+    """Returns the frames that this job may have: `max_frames`, divided equally among the jobs of `part=`."""
+    _, num_parts = parse_part(config.part)
+    return min(config.max_frames or MAX_COUNT, MAX_COUNT) // num_parts
+
+
+def _progress_so_far(
+    sources: Sequence[Source], manifest: Manifest, recordings: RecordingGroups, budget: int
+) -> tuple[Counter[str], list[_Unfinished]]:
+    """Returns how many frames of each recording have flow, and the sorted inputs that can have more clips."""
+    frames_by_recording = Counter[str]()
+    unfinished = []
+    for source in sources:
+        clips = manifest.current(source)
+        if clips:
+            recording = recordings.recording_of(source.name)
+            frames_by_recording[recording] += sum(clip.num_rows for clip in clips)
+            max_clips = max(clip.video_units for clip in clips)
         else:
-            more = levelled(have, most, left, frames, videos)
-    new_frames = round((videos * (frames((have + more) / videos) - frames(have / videos))).sum())
-    if len(without := np.flatnonzero(have + more == 0)):
-        enough = max(budget, num_frames + new_frames) + len(without) * int(frames(1))
-        enough = max(enough, math.ceil((num_frames + new_frames) / (1 - NEAR_ENOUGH)) + 1)
-        notes.append(
-            f"gwm: max_frames={config.max_frames} is used up, so there is no flow of {counted(len(without), 'input')}, "
-            f"such as {unfinished[without[0]].name}; a larger budget, such as max_frames={enough * num_parts}, goes "
-            "first to the recordings with the fewest frames."
-        )
-    clips = {each.name: count for each, count in zip(unfinished, more.tolist(), strict=True) if count}
-    return Shares(clips=clips, num_frames=num_frames, copies=recordings.copies, notes=notes)
+            max_clips = budget + 1  # its length is unknown, so only the budget limits it
+        if len(clips) < max_clips and source.name not in recordings.copies:
+            is_archive = source.kind == "archive"
+            unfinished.append(
+                _Unfinished(name_hash(source.name), source.name, len(clips), max_clips, is_archive)
+            )
+    unfinished.sort()
+    return frames_by_recording, unfinished
 
 
-def _copies_in_words(recordings: RecordingGroups) -> list[str]:
-    return [
-        f"gwm: max_frames counts a recording once, so {counted(len(recordings.copies), 'input')} got no share of it, "
+def _note_on_copies(copies: Mapping[str, str]) -> str:
+    """Returns the message that copies of other inputs get no flow."""
+    copy, original = min(copies.items())
+    return (
+        f"gwm: max_frames counts a recording once, so {counted(len(copies), 'input')} got no share of it, "
         f"such as {copy}, which is a duplicate or another resolution of {original}; without max_frames, all get flow."
-        for copy, original in sorted(recordings.copies.items())[:1]
-    ]
+    )
 
 
-def _by_recording(
+def _note_on_left_out(
+    config: PrepareConfig, names: Sequence[str], planned_frames: int, frames: FramesOfClips
+) -> str:
+    """Returns the message that the budget leaves these inputs without flow, with a budget that gives each a clip."""
+    for_one_clip_each = max(_budget_of_part(config), planned_frames) + len(names) * int(frames(1))
+    for_another_round = math.ceil(planned_frames / (1 - NEGLIGIBLE_REMAINDER)) + 1
+    _, num_parts = parse_part(config.part)
+    suggested = max(for_one_clip_each, for_another_round) * num_parts
+    return (
+        f"gwm: max_frames={config.max_frames} is used up, so there is no flow of {counted(len(names), 'input')}, "
+        f"such as {names[0]}; a larger budget, such as max_frames={suggested}, goes "
+        "first to the recordings with the fewest frames."
+    )
+
+
+def _queue_recordings(
     inputs: Sequence[_Unfinished],
-    videos: Sequence[int],
+    num_videos: Sequence[int],
     recordings: RecordingGroups,
-    had: Mapping[str, int],
+    frames_by_recording: Mapping[str, int],
+) -> list[_QueuedRecording]:
+    """Returns a heap of the recordings of these inputs. `num_videos` has the number of videos in each input."""
+    inputs_by_recording = defaultdict[str, list[_QueuedInput]](list)
+    for index, video in enumerate(inputs):
+        recording = recordings.recording_of(video.name)
+        heapq.heappush(inputs_by_recording[recording], _QueuedInput(video.num_clips, index))
+    queue = []
+    for recording, queued_inputs in inputs_by_recording.items():
+        first_index = queued_inputs[0].input_index
+        num_frames = frames_by_recording.get(recording, 0) / num_videos[first_index]
+        queue.append(_QueuedRecording(num_frames, first_index, queued_inputs))
+    heapq.heapify(queue)
+    return queue
+
+
+def _share_by_recording(
+    queue: list[_QueuedRecording],
+    max_clips: Sequence[int],
+    num_videos: Sequence[int],
     budget: float,
     frames: FramesOfClips,
-) -> list[int]:
-    """Like `levelled`, but the next clip goes to the recording with the fewest frames, and its neediest input."""
-    frames_of = cache(lambda num_clips, num_videos: num_videos * float(frames(num_clips / num_videos)))
-    own, more = defaultdict[str, list[tuple[int, int]]](list), [0] * len(inputs)
-    for place, each in enumerate(inputs):
-        heapq.heappush(own[recordings.shared.get(each.name, each.name)], (each.have, place))
-    waiting = [(had.get(name, 0) / videos[heap[0][1]], heap[0][1], heap) for name, heap in own.items()]
-    heapq.heapify(waiting)
-    while waiting:
-        level, order, heap = heapq.heappop(waiting)
-        have, place = heapq.heappop(heap)
-        for step in (min(1 + have // FINEST_STEP, inputs[place].most - have), 1):
-            cost = round(frames_of(have + step, videos[place]) - frames_of(have, videos[place]), 6)
-            if cost <= budget:
-                break
-        else:
-            return more
-        budget, more[place] = budget - cost, more[place] + step
-        if have + step < inputs[place].most:
-            heapq.heappush(heap, (have + step, place))
-        if heap:
-            heapq.heappush(waiting, (level + cost / videos[place], order, heap))
-    return more
+) -> Counts:
+    """Shares `budget` frames among the recordings in a heap, which it consumes. Returns the clips added to each input.
+
+    The next clips always go to the recording with the fewest frames, and there to the input with the fewest clips.
+    """
+
+    @cache
+    def total_frames(num_clips: int, videos: int) -> float:
+        """Returns the frames of an input whose clips are spread evenly over this many videos."""
+        return videos * float(frames(num_clips / videos))
+
+    def cost_of(step: int, num_clips: int, videos: int) -> float:
+        """Returns the frames that `step` more clips add to such an input."""
+        return round(total_frames(num_clips + step, videos) - total_frames(num_clips, videos), COST_DECIMALS)
+
+    added_clips = [0] * len(max_clips)
+    while queue:
+        recording = heapq.heappop(queue)
+        num_clips, index = heapq.heappop(recording.inputs)
+        step = min(1 + num_clips // STEP_DIVISOR, max_clips[index] - num_clips)
+        cost = cost_of(step, num_clips, num_videos[index])
+        if cost > budget:
+            step = 1
+            cost = cost_of(step, num_clips, num_videos[index])
+        if cost > budget:
+            break
+        budget -= cost
+        added_clips[index] += step
+        if num_clips + step < max_clips[index]:
+            heapq.heappush(recording.inputs, _QueuedInput(num_clips + step, index))
+        if recording.inputs:
+            num_frames = recording.num_frames + cost / num_videos[index]
+            heapq.heappush(queue, _QueuedRecording(num_frames, recording.tie_breaker, recording.inputs))
+    return np.array(added_clips, np.int64)

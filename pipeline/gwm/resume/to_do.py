@@ -1,50 +1,53 @@
 """Finds a job's remaining work: its inputs, listed once, minus those that earlier runs finished or quarantined."""
 
-import logging
+import math
+import posixpath
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from functools import cache, cached_property
+from functools import cached_property
 from itertools import accumulate, chain, islice, takewhile
 from typing import get_args
 
-from gwm.common.console import counted, say_once
 from gwm.common.errors import GwmError
 from gwm.config import PrepareConfig, SegmentConfig
 from gwm.formats.dataset import Dataset
 from gwm.formats.input_index import Manifest
 from gwm.formats.manifest import input_key, name_hash
-from gwm.formats.record import DatasetRecord, read_record
+from gwm.formats.record import DatasetRecord
 from gwm.formats.side_files import SideFiles
 from gwm.inputs.columns import type_of
 from gwm.inputs.files import with_size
 from gwm.inputs.kinds import Kind, Source, is_web
-from gwm.inputs.legacy_names import input_url
 from gwm.inputs.lists import listed_name
 from gwm.inputs.search import input_root
-from gwm.inputs.sources import find_images, matched_by, say_repeated_keys, unpacked
+from gwm.inputs.sources import find_images, say_repeated_keys, unpacked
 from gwm.media.runs import WINDOW_CHUNKS
 from gwm.resume.comparison import was_video
-from gwm.resume.finished import Findings, FinishedInputs
 from gwm.resume.misread_tiffs import MisreadTiffs
+from gwm.resume.missing import JobScope
 from gwm.resume.moves import follow_move
-from gwm.resume.shares import RecordingGroups, Shares, share_budget
+from gwm.resume.reconcile import Reconciler
+from gwm.resume.shares import RecordingGroups, Shares, group_recordings, parse_part, share_budget
 from gwm.resume.units import Input, InputVideo, Outcome
 from gwm.resume.units import Settled as Settled
 
 Config = PrepareConfig | SegmentConfig
 LOOKED_UP_AT_ONCE = 4096
+"""How many inputs are looked up in the manifest together, which is much faster than one by one."""
 MOST_KEPT = 200_000
 """The most sources that are cached in memory. A larger job caches none, because it has to list them again anyway."""
 MOST_KEPT_ROWS = 50_000
 """The most sources from an input list that are cached in memory. Such a list is quick to read again."""
 FETCHED_AHEAD = 512
 """How many web URLs one worker takes at a time, so that it waits for the slow ones concurrently."""
-ROWS_TYPED = 1000
+NUM_INSPECTED = 1000
+"""How many of the first inputs stand for all, for the types of their columns or for what an archive holds."""
 USUAL_PHOTOGRAPH_BYTES = 50_000
 """The assumed size of an image, for estimating how many an unopened archive holds."""
 ARCHIVES_COUNTED = 2
+"""How many archives are opened to estimate the number of videos in each."""
 
 
 class JobInputs:
@@ -60,125 +63,157 @@ class JobInputs:
 
         With `is_dry`, nothing is written to the output.
         """
-        found = Dataset.found(config.output)
+        output = Dataset.found(config.output)
+        self.config = config
+        self.is_dry = is_dry
         self.spec = config.videos if isinstance(config, PrepareConfig) else config.images
-        self._manifest: Manifest | None = None
-        self.config, self.is_dry = config, is_dry
-        self.output = found
+        """The folder, pattern, list or file that names the inputs."""
+        self.output = output
         """The job's existing output, or None if there is none yet."""
-        self._is_rerun = found is not None and videos is None
         self.shares = Shares()
         """How the frame budget was last shared out."""
-        self._checksums: dict[str, int] = {}
-        if found is not None:
-            self.output = found = follow_move(
-                found, self.spec, config.decode, self.manifest, writes=not is_dry
-            )
-        self._misread = (
-            MisreadTiffs(found, config.decode) if found and found.record.settings.due_tiff_checks else None
-        )
-        self.root = (found and found.root) or input_root(self.spec)
-        self.kinds: set[Kind] = {*get_args(Kind)}
+        self.kinds: set[Kind] = set(get_args(Kind))
         """The kinds that the inputs may have; after a complete listing, the kinds that they do have."""
-        self._kinds_seen = set[Kind]()
-        self._videos = videos
-        self._kept: list[Source] = []
-        self._is_full = False
-        self._others: Iterator[Source] | None = None
-        if found is None:
-            next(iter(self), None)
+        self._kinds_seen: set[Kind] = set()
+        self._given_videos = videos
+        self._is_rerun = output is not None and videos is None
+        self._manifest: Manifest | None = None
+        self._checksums: dict[str, int] = {}
+        """The checksums that were read to find duplicate videos, by URL."""
+        self._cache: list[Source] = []
+        self._is_too_large_to_cache = False
+        self._listing: Iterator[Source] | None = None
+        """The inputs that follow the cached ones."""
+        self._misread: MisreadTiffs | None = None
+
+        if output is None:
+            self.root = input_root(self.spec)
+            next(iter(self), None)  # raises if there is no input
+        else:
+            output = follow_move(output, self.spec, config.decode, self.manifest, writes=not is_dry)
+            self.output = output
+            if output.record.settings.due_tiff_checks:
+                self._misread = MisreadTiffs(output, config.decode)
+            self.root = output.root or input_root(self.spec)
 
     def __iter__(self) -> Iterator[Source]:
-        """Yields each image, video or archive in this job's share. Raises GwmError if the config names no inputs."""
-        num_given = 0
-        for source in self._kept:
-            num_given += 1
+        """Yields each image, video or archive in this job's share. Raises GwmError if the config names no inputs.
+
+        It yields the cached inputs, and then continues the listing where an earlier iteration left it.
+        """
+        num_yielded = 0
+        for source in self._cache:
+            num_yielded += 1
             yield source
-        if self._others is None or self._is_full:
-            mine = (
-                source
-                for source in self._listed()
-                if self.config.part is None or self.is_mine(name_hash(source.name))
-            )
-            self._others = islice(mine, num_given, None)
-        for source in self._others:
+        if self._listing is None or self._is_too_large_to_cache:
+            self._listing = islice(self._listed_in_part(), num_yielded, None)
+        for source in self._listing:
             self._kinds_seen.add(source.kind)
-            if self._is_full:
-                self._kept = []
-            else:
-                self._kept.append(source)
-                self._is_full = len(self._kept) >= (
-                    MOST_KEPT_ROWS if source.size_bytes is None else MOST_KEPT
-                )
+            self._update_cache(source)
             yield source
         self.kinds = self._kinds_seen
 
+    def _update_cache(self, source: Source) -> None:
+        """Adds an input to the cache, or empties the cache if the job has too many."""
+        if self._is_too_large_to_cache:
+            self._cache = []
+            return
+        self._cache.append(source)
+        is_from_list = source.size_bytes is None
+        capacity = MOST_KEPT_ROWS if is_from_list else MOST_KEPT
+        self._is_too_large_to_cache = len(self._cache) >= capacity
+
     def _listed(self) -> Iterator[Source]:
         """Lists all input files afresh, including those that `part=` assigns to other jobs."""
+        if self._given_videos is not None:
+            return map(_as_listed, self._given_videos)
         config = self.config
-        limits = self.output.record.list_options(config.decode) if self.output else config.decode
-        frames = self._was_video if config.frames is None else config.frames
-        if self._videos is not None:
-            return map(_as_listed, self._videos)
-        stills = not isinstance(config, PrepareConfig)
+        settings = self._record.settings
+        is_flow_job = isinstance(config, PrepareConfig)
         return find_images(
             self.spec,
             self.root,
-            frames=frames,
-            archives=not stills or self._record.settings.reads_archives,
+            frames=self._was_video if config.frames is None else config.frames,
+            archives=is_flow_job or settings.reads_archives,
             keep_columns=() if isinstance(config, PrepareConfig) else config.keep_columns,
-            limits=limits,
-            all_resolutions=not self._record.settings.groups_recordings,
-            stills=stills,
+            limits=self.output.record.list_options(config.decode) if self.output else config.decode,
+            all_resolutions=not settings.groups_recordings,
+            stills=not is_flow_job,
         )
+
+    def _listed_in_part(self) -> Iterator[Source]:
+        """Lists afresh the input files that `part=` assigns to this job."""
+        if self.config.part is None:
+            return self._listed()
+        return (source for source in self._listed() if self.is_mine(name_hash(source.name)))
+
+    def _inputs_of_all_parts(self) -> Iterator[Source]:
+        """Returns the inputs regardless of `part=`, from the cache if the job has no parts."""
+        return iter(self) if self.config.part is None else self._listed()
 
     def kept_types(self) -> list[tuple[str, str]]:
         """Infers the types of the input columns that a new output copies. Raises GwmError for missing columns."""
         config = self.config
         if isinstance(config, PrepareConfig) or not config.keep_columns or Dataset.found(config.output):
             return []
-        first = unpacked(islice(self._listed(), ROWS_TYPED), config.decode, ROWS_TYPED, config.keep_columns)
-        rows = [dict(source.columns) for source in islice(first, ROWS_TYPED)]
-        if missing := [name for name in config.keep_columns if not any(name in row for row in rows)]:
+        first_files = islice(self._listed(), NUM_INSPECTED)
+        first_inputs = unpacked(first_files, config.decode, NUM_INSPECTED, config.keep_columns)
+        rows = [dict(source.columns) for source in islice(first_inputs, NUM_INSPECTED)]
+        existing_columns = set(chain.from_iterable(rows))
+        missing = [name for name in config.keep_columns if name not in existing_columns]
+        if missing:
             raise GwmError(
                 f"keep_columns: the first rows of {self.spec} have no column {', '.join(missing)}."
             )
-        return [(name, type_of(row.get(name) for row in rows)) for name in dict.fromkeys(config.keep_columns)]
+        types = {}
+        for name in config.keep_columns:
+            types[name] = type_of(row.get(name) for row in rows)
+        return list(types.items())
 
     def clips_allowed(self, manifest: Manifest) -> dict[str, int] | None:
         """Returns how many more clips each video or archive gets, by name, or None without a frame budget.
 
         Inputs with the fewest clips come first. The next call reassigns what short or motionless videos leave unused.
+        The details are kept in `shares`.
         """
         config = self.config
         if not isinstance(config, PrepareConfig) or config.max_frames is None:
             return None
-        manifest.verify(sources := [*self])
+        sources = list(self)
+        manifest.verify(sources)
         self._mark_misread(sources, manifest)
-        recordings = (
-            RecordingGroups.of(sources, manifest, self._checksums)
-            if self._record.settings.groups_recordings
-            else RecordingGroups()
-        )
-        self.shares = share_budget(config, sources, manifest, recordings, lambda: self._videos_of_an_archive)
+        if self._record.settings.groups_recordings:
+            recordings = group_recordings(sources, manifest, self._checksums)
+        else:
+            recordings = RecordingGroups()
+        self.shares = share_budget(config, sources, manifest, recordings, lambda: self._videos_per_archive)
         return self.shares.clips
 
     @property
     def _record(self) -> DatasetRecord:
+        """The output's dataset.json, or the defaults of a new output."""
         return self.output.record if self.output else DatasetRecord()
 
     def has_only_images(self, count: int) -> bool:
         """Whether the input listing begins with `count` still images, loose or in archives, before any video."""
-        sources = iter(self) if self.config.part is None else self._listed()
+        sources = self._inputs_of_all_parts()
         first = next(sources, None)
-        if first is not None and first.kind == "archive":
-            sizes = (each.size_bytes or 0 for each in islice(chain([first], sources), count))
-            if not any(total >= count * USUAL_PHOTOGRAPH_BYTES for total in accumulate(sizes)):
-                return False
-            members = [*unpacked([first], self.config.decode, ROWS_TYPED, frames=bool(self.config.frames))]
-            return bool(members) and all(member.kind == "image" for member in members)
-        images = takewhile(lambda each: each and each.kind == "image", islice(chain([first], sources), count))
+        if first is None:
+            return count == 0
+        leading = islice(chain([first], sources), count)
+        if first.kind == "archive":
+            running_bytes = accumulate(source.size_bytes or 0 for source in leading)
+            are_large_enough = any(total >= count * USUAL_PHOTOGRAPH_BYTES for total in running_bytes)
+            return are_large_enough and self._begins_with_images(first)
+        images = takewhile(lambda source: source.kind == "image", leading)
         return sum(1 for _ in images) == count
+
+    def _begins_with_images(self, archive: Source) -> bool:
+        """Whether an archive has members, of which the first ones are all still images."""
+        members = list(
+            unpacked([archive], self.config.decode, NUM_INSPECTED, frames=bool(self.config.frames))
+        )
+        return bool(members) and all(member.kind == "image" for member in members)
 
     def num_videos(self) -> int:
         """Estimates into how many equal shares a frame budget is first cut: as a rule, the number of input videos.
@@ -189,65 +224,83 @@ class JobInputs:
 
     @cached_property
     def _num_videos(self) -> int:
-        sources = [*(self if self.config.part is None else self._listed())]
-        recordings = RecordingGroups.of(sources, Manifest(), self._checksums)
+        """The cached result of `num_videos`."""
+        sources = list(self._inputs_of_all_parts())
+        recordings = group_recordings(sources, Manifest(), self._checksums)
         kinds = Counter(source.kind for source in sources if source.name not in recordings.copies)
         num_archives = kinds.pop("archive", 0)
-        in_archives = num_archives and num_archives * self._videos_of_an_archive
-        return recordings.num_shares(kinds.total() + in_archives)
+        num_videos = kinds.total()
+        if num_archives:
+            num_videos += num_archives * self._videos_per_archive
+        return recordings.num_shares(num_videos)
 
     @cached_property
-    def _videos_of_an_archive(self) -> int:
+    def _videos_per_archive(self) -> int:
         """The mean number of videos per input archive, estimated from the first few archives."""
-        archives = [*islice((each for each in self._listed() if each.kind == "archive"), ARCHIVES_COUNTED)]
+        all_archives = (source for source in self._listed() if source.kind == "archive")
+        archives = list(islice(all_archives, ARCHIVES_COUNTED))
         members = unpacked(archives, self.config.decode, sys.maxsize, frames=self.config.frames)
-        return max(1, round(sum(member.kind != "image" for member in members) / len(archives)))
+        num_videos = sum(1 for member in members if member.kind != "image")
+        return max(1, round(num_videos / len(archives)))
 
     def _was_video(self, folder: str, pictures: Sequence[str]) -> bool | None:
+        """Whether an earlier run read this folder of images as a video; None if the folder is new."""
         return was_video(self.manifest(), self.root, folder, pictures)
 
     def manifest(self) -> Manifest:
         """Returns the output's manifest (its index of finished inputs), loaded on the first call and then cached."""
-        if self._manifest is None and self.output and self.is_dry:
-            self._manifest = self._watching(self.output.read_manifest(retry=self.config.retry_quarantined))
-        elif self._manifest is None:
-            self._manifest = self._watching(self.output.take_up()) if self.output else Manifest()
+        if self._manifest is None:
+            self._manifest = self._load_manifest()
         return self._manifest
 
-    def _watching(self, manifest: Manifest) -> Manifest:
+    def _load_manifest(self) -> Manifest:
+        """Reads the output's manifest. Except in a dry run, this adds the units that a killed run left out of it."""
+        if self.output is None:
+            return Manifest()
+        if self.is_dry:
+            manifest = self.output.read_manifest(retry=self.config.retry_quarantined)
+        else:
+            manifest = self.output.take_up()
+        self._watch_for_corrections(manifest)
+        return manifest
+
+    def _watch_for_corrections(self, manifest: Manifest) -> None:
+        """Makes the manifest of a masks job note the inputs whose key or `keep_columns` may have been corrected."""
         if isinstance(self.config, SegmentConfig) and self._record.settings.writes_keys:
             manifest.watch_rows(keeps_columns=bool(self._record.kept_types))
-        return manifest
 
     def take_up(self, output: Dataset, *, retry: bool = False) -> Manifest:
         """Reloads and returns the output's index of finished inputs, first freeing the old one (maybe gigabytes)."""
         self.forget_manifest(output)
-        self._manifest = self._watching(output.take_up(retry=retry))
+        self._manifest = output.take_up(retry=retry)
+        self._watch_for_corrections(self._manifest)
         return self._manifest
 
     def forget_manifest(self, output: Dataset) -> None:
-        """Frees the cached index of finished inputs, because the output has changed."""
-        self.output, self._manifest = output, None
+        """Frees the cached index of finished inputs, so that it is next loaded from `output`, which has changed."""
+        self.output = output
+        self._manifest = None
 
     def is_mine(self, hashed: int) -> bool:
         """Whether the input file whose name has this hash is in this job's share of the inputs (`part=3/8`)."""
         if self.config.part is None:
             return True
-        part, num_parts = map(int, self.config.part.split("/"))
+        part, num_parts = parse_part(self.config.part)
         return hashed % num_parts == part - 1
 
     def new_videos(self, dataset: Dataset | None, among_first: int | None) -> list[InputVideo]:
         """Returns the videos, among the first `among_first` input files, that have no results in `dataset` yet."""
-        videos = [each for each in islice(self, among_first) if each.kind in ("video", "frames")]
+        videos = [source for source in islice(self, among_first) if source.kind in ("video", "frames")]
         manifest = self.manifest() if videos and dataset else Manifest()
         manifest.verify(videos)
         self._mark_misread(videos, manifest)
-        new = (video for video in videos if not manifest.current(video))
-        return [InputVideo(each, input_key(each.name, each.size_bytes)) for each in map(with_size, new)]
+        new_videos = (with_size(video) for video in videos if not manifest.current(video))
+        return [InputVideo(video, input_key(video.name, video.size_bytes)) for video in new_videos]
 
     def sweep(self, dataset: Dataset) -> None:
         """Deletes the per-video files of videos that were removed from the output, and compacts its manifest."""
-        SideFiles(dataset).sweep(dataset.table(), self._namer(dataset))
+        scope = JobScope(dataset, self.spec, prune=self.config.prune)
+        SideFiles(dataset).sweep(dataset.table(), scope.includes)
         dataset.rewrite_manifest()
 
     def to_do(
@@ -258,108 +311,121 @@ class JobInputs:
         With `retry`, images that have no mask are tried again. `tidy` removes the results of inputs whose files were
         replaced, before they are processed again, and with `prune` also the results of inputs that no longer exist.
         """
-        self._manifest = self._watching(manifest)
-        allowed, archives = self.clips_allowed(manifest), _ArchivePair(self.config)
-        frames = self.config.frames if isinstance(self.config, SegmentConfig) else None
-        known = FinishedInputs(dataset, manifest, retry=retry, is_dry=self.is_dry, frames=frames)
-        photographs = list[Source]()
-        group_size = self.config.chunk_images if isinstance(self.config, SegmentConfig) else 1
-        run_length, sources = min(WINDOW_CHUNKS, max(1, FETCHED_AHEAD // group_size)), iter(self)
-        while some := [*islice(sources, LOOKED_UP_AT_ONCE)]:
-            self._mark_misread(some, manifest)
-            for source in known.without_plain(some):
-                found = None
-                if (before := known.as_before(source)).kind != "image":
-                    found = known.left_of_video(
-                        before, None if allowed is None else allowed.get(source.name, 0)
-                    )
-                    if tidy and source.kind == "archive":
-                        archives.see(source, is_new=found is not None and not found.begun)
-                elif not known.has_photograph(before):
-                    photographs.append(source)
-                    if len(photographs) == group_size * (run_length if is_web(photographs[0].url) else 1):
-                        found = Input(sources=photographs, num_chunks=len(photographs) // group_size)
-                        photographs = []
-                if found is not None:
-                    yield from known.flush(tidy=tidy)
-                    yield found
+        self._manifest = manifest
+        self._watch_for_corrections(manifest)
+        clips_allowed = self.clips_allowed(manifest)
+        reconciler = Reconciler(
+            self.config, dataset, manifest, retry=retry, may_delete=tidy, is_dry=self.is_dry
+        )
+        collector = _WorkCollector(self.config, reconciler, clips_allowed, checks_keys=tidy)
+
+        sources = iter(self)
+        while batch := list(islice(sources, LOOKED_UP_AT_ONCE)):
+            self._mark_misread(batch, manifest)
+            for source in reconciler.reconcile_unchanged_images(batch):
+                work = collector.add(source)
+                if work is not None:
+                    reconciler.update_output()  # outdated results must go before new ones are written
+                    yield from reconciler.drain_counts()
+                    yield work
+            reconciler.update_output()
             # A long run of finished inputs must not look like a listing that hangs.
-            yield from known.flush(tidy=tidy)
+            yield from reconciler.drain_counts()
             if self._misread and tidy:
-                self._misread.record(some)
-        yield from self._finish(known, dataset, manifest, tidy=tidy)
-        if photographs:
-            yield Input(sources=photographs, num_chunks=-(-len(photographs) // group_size))
+                self._misread.record(batch)
+
+        if not self.is_dry:
+            dataset.record_stamps(manifest)  # of the inputs that were merely touched
+        if dataset.root:
+            reconciler.reconcile_missing(self.is_mine)
+        reconciler.update_output()
+        yield from reconciler.drain_counts()
+        if self._is_rerun and (tidy or self.is_dry):
+            reconciler.warn_of_stale_results()
+        last_images = collector.take_images()
+        if last_images is not None:
+            yield last_images
 
     def _mark_misread(self, sources: Sequence[Source], manifest: Manifest) -> None:
+        """Marks the results of TIFF files as outdated if an earlier version of gwm may have misread them."""
         if self._misread and len(manifest):
             self._misread.mark_outdated(sources, manifest)
-
-    def _finish(
-        self, known: FinishedInputs, dataset: Dataset, manifest: Manifest, *, tidy: bool
-    ) -> Iterator[Outcome]:
-        """Records which inputs were merely touched, and deals with those that the listing has not shown."""
-        if not self.is_dry:
-            dataset.record_stamps(manifest)
-        if dataset.root:
-            known.look_for_gone(self.is_mine, self._namer(dataset), prune=self.config.prune and tidy)
-        yield from known.flush(tidy=tidy)
-        if (tidy or self.is_dry) and self._is_rerun:
-            self._say(known.findings, dataset)
-
-    def _namer(self, dataset: Dataset) -> Callable[[str], bool]:
-        """Returns a test of whether the input of this name was one of this job's, and not of another job's.
-
-        A list does not show what it once named. So its former entries are known only in an output of that list alone.
-        """
-
-        @cache  # most runs miss no input, and need no request for this
-        def matches() -> Callable[[str], bool]:
-            is_own = not dataset.record.has_other_inputs and dataset.record.is_made_of(self.spec)
-            if is_own and self.config.prune:  # another job may have joined since this one began
-                is_own = not (read_record(dataset.url) or dataset.record).has_other_inputs
-            # A query is not recorded, and may choose the list.
-            has_query = is_web(self.spec) and "?" in self.spec
-            return (lambda _: True) if is_own and not has_query else matched_by(self.spec)
-
-        return lambda name: matches()(input_url(dataset.root, name))
-
-    def _say(self, found: Findings, dataset: Dataset) -> None:
-        """Says what is out of date in the output, or may be, and stays so."""
-        if found.num_gone and not self.config.prune:
-            say_once(
-                f"gwm: {dataset.url} still has the results of {counted(found.num_gone, 'input')} that {self.spec} no "
-                "longer has, as after deleting, moving or correcting; prune=true removes them."
-            )
-        if found.num_of_others and found.has_list:
-            say_once(
-                f"gwm: {dataset.url} also has the results of {counted(found.num_of_others, 'input')} that {self.spec} "
-                "does not list. They may be another job's, so even prune=true keeps them; a new output has none."
-            )
-        if found.has_unchecked:
-            say_once(
-                "gwm: listed files in a bucket or on the web are not checked for changes; to have one processed "
-                "again, run once without its row and with prune=true.",
-                logging.INFO,
-            )
 
 
 def _as_listed(video: Source) -> Source:
     """Returns a video as a list of URLs would name it. A clip keeps its times."""
-    clip = f"/{video.name.rpartition('/')[2]}" if video.span_s else ""
-    size_bytes = None if video.kind == "frames" else video.size_bytes  # there, a list counts other files too
-    return replace(video, name=listed_name(video.url) + clip, size_bytes=size_bytes, row_hash=0)
+    name = listed_name(video.url)
+    if video.span_s:
+        name += f"/{posixpath.basename(video.name)}"
+    # In a folder of frames, a list counts other files too.
+    size_bytes = None if video.kind == "frames" else video.size_bytes
+    return replace(video, name=name, size_bytes=size_bytes, row_hash=0)
 
 
-class _ArchivePair:
+class _WorkCollector:
+    """Turns the inputs that need work into items for the workers: single videos and archives, and groups of images."""
+
+    def __init__(
+        self,
+        config: Config,
+        reconciler: Reconciler,
+        clips_allowed: dict[str, int] | None,
+        *,
+        checks_keys: bool,
+    ) -> None:
+        """With `checks_keys`, a masks job warns if its archives repeat each other's keys."""
+        self._reconciler = reconciler
+        self._clips_allowed = clips_allowed
+        self._chunk_images = config.chunk_images if isinstance(config, SegmentConfig) else 1
+        num_web_chunks = min(WINDOW_CHUNKS, max(1, FETCHED_AHEAD // self._chunk_images))
+        self._web_group_size = num_web_chunks * self._chunk_images
+        self._images: list[Source] = []
+        self._key_check = (
+            _RepeatedKeyCheck(config) if checks_keys and isinstance(config, SegmentConfig) else None
+        )
+
+    def add(self, source: Source) -> Input | None:
+        """Reconciles an input with its earlier results, and returns the next item of work if one is complete."""
+        recorded = self._reconciler.finished.as_recorded(source)
+        if recorded.kind == "image":
+            needs_work = self._reconciler.reconcile_image(recorded)
+            return self._add_to_group(source) if needs_work else None
+        max_units = None if self._clips_allowed is None else self._clips_allowed.get(source.name, 0)
+        work = self._reconciler.reconcile_video(recorded, max_units)
+        if self._key_check and source.kind == "archive":
+            self._key_check.add(source, is_new=work is not None and not work.begun)
+        return work
+
+    def _add_to_group(self, image: Source) -> Input | None:
+        """Adds an image to the current group, and hands that out if it is full."""
+        self._images.append(image)
+        group_size = self._web_group_size if is_web(self._images[0].url) else self._chunk_images
+        return self.take_images() if len(self._images) == group_size else None
+
+    def take_images(self) -> Input | None:
+        """Returns the current group of images, or None if it is empty, and begins a new one."""
+        if not self._images:
+            return None
+        group = Input(sources=self._images, num_chunks=math.ceil(len(self._images) / self._chunk_images))
+        self._images = []
+        return group
+
+
+class _RepeatedKeyCheck:
     """Compares the keys of a run's first new archive with those of its neighbour, since masks are joined by key."""
 
-    def __init__(self, config: Config) -> None:
-        self._config, self._is_done = config, not isinstance(config, SegmentConfig)
-        self._last: tuple[Source, bool] | None = None
+    def __init__(self, config: SegmentConfig) -> None:
+        self._limits = config.decode
+        self._is_done = False
+        self._previous: Source | None = None
+        self._is_previous_new = False
 
-    def see(self, archive: Source, *, is_new: bool) -> None:
-        if not self._is_done and self._last and (is_new or self._last[1]):
-            say_repeated_keys(self._last[0], archive, self._config.decode)
+    def add(self, archive: Source, *, is_new: bool) -> None:
+        """Takes the listing's next archive. For the first two neighbours with a new one, it warns of shared keys."""
+        if self._is_done:
+            return
+        if self._previous is not None and (is_new or self._is_previous_new):
+            say_repeated_keys(self._previous, archive, self._limits)
             self._is_done = True
-        self._last = archive, is_new
+        self._previous = archive
+        self._is_previous_new = is_new

@@ -49,8 +49,9 @@ class Input:
     @property
     def name(self) -> str:
         """The input's name for messages: that of the video, or `first to last` for a group of images."""
-        names = [source.name for source in self.sources]
-        return names[0] if len(names) == 1 else f"{names[0]} to {names[-1]}"
+        if len(self.sources) == 1:
+            return self.sources[0].name
+        return f"{self.sources[0].name} to {self.sources[-1].name}"
 
 
 class InputVideo(NamedTuple):
@@ -79,6 +80,7 @@ class Unit(Timed):
     keys: bytes = b""
     """Hashes of the unit's images or video, by which it is looked up in the manifest."""
     video_units: int = 0
+    """The total number of units of this unit's video or archive; 0 for a chunk of loose images."""
     versions: bytes = b""
     """A version stamp for each of the unit's `keys`. This and `video_units` are copied to its `ShardEntry`."""
     input_units: int = 0
@@ -161,7 +163,7 @@ class SampledClip(Clip):
     @property
     def own_places(self) -> Sequence[int]:
         """The indices in `frame_index` of the sampled frames, without their neighbours."""
-        return [int(place) for place in np.searchsorted(self.positions, self.sampled)]
+        return [int(index) for index in np.searchsorted(self.positions, self.sampled)]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -244,17 +246,16 @@ class Outcome(Timed):
     @staticmethod
     def of(unit: Unit, status: Status, entry: ShardEntry, **values: Any) -> "Outcome":
         """Builds the `Outcome` (status, counts, timings) of a unit of work that this run completed or gave up on."""
-        counts = {"num_inputs": int(unit.input_units > 0), "input_units": unit.input_units}
-        values = {
+        is_first_of_input = unit.input_units > 0
+        defaults: dict[str, Any] = {
             "num_errors": entry.num_errors,
             "seconds": unit.seconds,
             "notes": unit.notes,
-            **counts,
-            **values,
+            "num_inputs": 1 if is_first_of_input else 0,
+            "input_units": unit.input_units,
         }
-        return Outcome(
-            status=status, source=unit.source, entry=replace(entry, versions=unit.versions), **values
-        )
+        versioned_entry = replace(entry, versions=unit.versions)
+        return Outcome(status=status, source=unit.source, entry=versioned_entry, **(defaults | values))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -287,19 +288,25 @@ class Bundle:
     def source(self) -> str:
         """A name of the bundle for messages."""
         first = self.units[0]
-        return f"{(first.unit if isinstance(first, Failure) else first).source} and others"
+        if isinstance(first, Failure):
+            first = first.unit
+        return f"{first.source} and others"
 
 
 def unbundled(items: Iterable[Any]) -> Iterator[Any]:
     """Yields the items, with each bundle replaced by its units."""
     for item in items:
-        yield from item.units if isinstance(item, Bundle) else [item]
+        if isinstance(item, Bundle):
+            yield from item.units
+        else:
+            yield item
 
 
 def add_seconds(items: Iterable[Any], name: str, seconds: float) -> bool:
-    """Adds seconds that some items took together to the first that records any; returns whether there is one."""
+    """Records the time that stage `name` took for all items in the first `Timed` one. Returns False if none is."""
     for item in unbundled(items):
-        if isinstance(timed := unit_of(item) or item, Timed):
+        timed = unit_of(item) or item
+        if isinstance(timed, Timed):
             timed.seconds[name] = timed.seconds.get(name, 0.0) + seconds
             return True
     return False
@@ -307,5 +314,12 @@ def add_seconds(items: Iterable[Any], name: str, seconds: float) -> bool:
 
 def bare(unit: Unit) -> Unit:
     """Returns a copy of a unit of work without its frames and the other data that stages have added."""
-    names = ("unit", "source", "keys", "video_units", "versions", "input_units", "seconds")
-    return Unit(**{name: getattr(unit, name) for name in names})
+    return Unit(
+        unit=unit.unit,
+        source=unit.source,
+        keys=unit.keys,
+        video_units=unit.video_units,
+        versions=unit.versions,
+        input_units=unit.input_units,
+        seconds=unit.seconds,
+    )

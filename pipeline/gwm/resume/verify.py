@@ -22,6 +22,7 @@ from gwm.io.listing import in_order
 from gwm_model.errors import first_line
 
 COMMANDS = {"flow": "gwm prepare", "masks": "gwm segment"}
+"""The command that writes each kind of dataset that has shards."""
 OURS = re.compile(
     r"ledger/checked(-tiffs)?/[0-9a-f]+|dataset\.json|ledger/[^/]+\.parquet"
     r"|(summary|progress)[-\w]*\.json|(shards|skipped)/[^/]+\.parquet"
@@ -33,6 +34,7 @@ OURS = re.compile(
 ABANDONED_AFTER_S = 600.0
 """A temporary file older than this is abandoned: writing one takes only seconds."""
 QUARANTINE_KEYS = frozenset({"unit", "source", "stage", "reason", "traceback", "attempts", "inputs"})
+"""The keys that every failure report has."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,72 +53,100 @@ def verify(url: str, *, repair: bool = False) -> list[str]:
     Without any, or with `repair`, the manifest is rewritten. `repair` also removes gwm's own bad files, and leaves
     alone what gwm did not write. Raises GwmError if `url` is not a dataset of shards.
     """
-    if (dataset := Dataset.found(url)) is None:
-        raise GwmError(f"{storage.absolute(url)} is not a dataset: it has no dataset.json.")
-    if (kind := dataset.record.kind) not in COMMANDS:
-        raise GwmError(f"{dataset.url} is a {kind}, not a dataset of shards.")
+    dataset = _open_dataset_of_shards(url)
+    command = COMMANDS[dataset.record.kind]
     parts = manifest.part_urls(dataset.url)
-    expected, problems = _expected(parts)
-    entries: list[ShardEntry] = []
+    entries, problems = _check_shards(dataset, parts)
+    problems.extend(_repeated_inputs(dataset, entries, command))
+    problems.extend(_bad_failure_reports(dataset))
+    problems.extend(_bad_side_files(dataset, entries))
+    problems.extend(_foreign_files(dataset))
+    problems.extend(_abandoned_files(dataset))
+    for problem in problems:
+        print_result(f"{problem.url}: {problem.reason}\n")
+    if repair:
+        problems = _remove_bad_files(dataset, problems)
+    if repair or not problems:
+        manifest.replace_parts(dataset.url, parts, entries)
+        _print_totals(url, entries, len(problems))
+    if repair:
+        print_result(f"Run the same `{command}` again to recompute what is missing.\n")
+    return [f"{problem.url}: {problem.reason}" for problem in problems]
+
+
+def _open_dataset_of_shards(url: str) -> Dataset:
+    """Returns the dataset of flow or masks at a URL. Raises GwmError if there is none."""
+    dataset = Dataset.found(url)
+    if dataset is None:
+        raise GwmError(f"{storage.absolute(url)} is not a dataset: it has no dataset.json.")
+    if dataset.record.kind not in COMMANDS:
+        raise GwmError(f"{dataset.url} is a {dataset.record.kind}, not a dataset of shards.")
+    return dataset
+
+
+def _check_shards(dataset: Dataset, parts: Sequence[str]) -> tuple[list[ShardEntry], list[Problem]]:
+    """Compares all shards with the manifest's files `parts`. Returns a row for each intact shard, and the problems."""
+    expected, problems = _read_manifest(parts)
+    entries = []
+    examined = in_order(lambda url: (url, _examine(url)), dataset.shards(), READERS)
     with Progress("check", unit="shards", total=len(expected) or None) as progress:
-        for shard_url, found in in_order(lambda shard: (shard, _examine(shard)), dataset.shards(), READERS):
+        for shard_url, found in examined:
             listed = expected.pop(unit_of(shard_url), [])
             problem = _shard_problem(shard_url, listed, found)
             if problem is not None:
                 problems.append(problem)
-            if isinstance(found, ShardEntry) and (
-                problem is None or problem.remedy == "rewrite the manifest"
-            ):
-                stamped = (each.versions for each in reversed(listed) if each.sha256 in ("", found.sha256))
-                entries.append(replace(found, versions=next(stamped, found.versions)))
+            is_intact = problem is None or problem.remedy == "rewrite the manifest"
+            if is_intact and isinstance(found, ShardEntry):
+                entries.append(_with_listed_versions(found, listed))
             progress.advance()
-    missing = "missing, though the manifest lists it"
-    problems += [Problem(dataset.shard_url(unit), missing, "rewrite the manifest") for unit in expected]
-    problems += [
-        *_doubles(dataset, entries, COMMANDS[kind]),
-        *_bad_records(dataset),
-        *(Problem(*each, "remove") for each in SideFiles(dataset).problems({e.source for e in entries})),
-        *_foreign_files(dataset),
-        *_abandoned_files(dataset),
-    ]
-    for problem in problems:
-        print_result(f"{problem.url}: {problem.reason}\n")
-    if repair:
-        problems = _repair(dataset, problems)
-    if repair or not problems:
-        manifest.replace_parts(dataset.url, parts, entries)
-        totals = manifest.totals(entries)
-        counts = f"{totals.num_shards} shards, {totals.num_rows} rows, {totals.num_bytes} bytes"
-        state = "all well" if not problems else f"{len(problems)} files that are not gwm's left alone"
-        print_result(f"{url}: {counts}, {state}\n")
-        if repair:
-            print_result(f"Run the same `{COMMANDS[kind]}` again to recompute what is missing.\n")
-    return [f"{problem.url}: {problem.reason}" for problem in problems]
+    reason = "missing, though the manifest lists it"
+    problems.extend(Problem(dataset.shard_url(unit), reason, "rewrite the manifest") for unit in expected)
+    return entries, problems
 
 
-def _repair(dataset: Dataset, problems: list[Problem]) -> list[Problem]:
-    """Deletes gwm's own files whose remedy is removal, and returns the problems that remain."""
+def _with_listed_versions(found: ShardEntry, listed: Sequence[ShardEntry]) -> ShardEntry:
+    """Returns a shard's row with the input versions of its newest row in the manifest, since shards store no stamps."""
+    for entry in reversed(listed):
+        if entry.sha256 in ("", found.sha256):
+            return replace(found, versions=entry.versions)
+    return found
+
+
+def _print_totals(url: str, entries: Sequence[ShardEntry], num_problems: int) -> None:
+    """Prints a dataset's size, and how many problems remain."""
+    totals = manifest.totals(entries)
+    counts = f"{totals.num_shards} shards, {totals.num_rows} rows, {totals.num_bytes} bytes"
+    state = f"{num_problems} files that are not gwm's left alone" if num_problems else "all well"
+    print_result(f"{url}: {counts}, {state}\n")
+
+
+def _remove_bad_files(dataset: Dataset, problems: list[Problem]) -> list[Problem]:
+    """Deletes gwm's own files whose remedy is removal, and returns the problems that a new manifest leaves."""
     remaining = []
     for problem in problems:
-        if problem.remedy == "remove" and ownership.delete(problem.url, partial(_has_own_name, dataset)):
-            print_result(f"{problem.url}: removed\n")
-        elif problem.remedy != "rewrite the manifest":
+        if problem.remedy == "none":
             remaining.append(problem)
+        elif problem.remedy == "remove":
+            was_deleted = ownership.delete(problem.url, partial(_is_named_by_dataset, dataset))
+            if was_deleted:
+                print_result(f"{problem.url}: removed\n")
+            else:
+                remaining.append(problem)
     return remaining
 
 
-def _has_own_name(dataset: Dataset, url: str) -> bool:
+def _is_named_by_dataset(dataset: Dataset, url: str) -> bool:
     """Whether gwm has computed a file's name for this dataset, and not for another output inside its folder."""
     path = PurePosixPath(storage.relative(url, dataset.url))
     if ownership.HALF_WRITTEN.fullmatch(path.name):
-        folders = [folder for folder in path.parents[:-1] if str(folder) != "model"]
-        return not storage.existing(
-            storage.join(dataset.url, str(folder), ownership.RECORD) for folder in folders
-        )
+        # A subfolder with a dataset.json is another output, except for the model that this one has trained.
+        subfolders = [str(folder) for folder in path.parents if str(folder) not in (".", "model")]
+        other_records = (storage.join(dataset.url, folder, ownership.RECORD) for folder in subfolders)
+        return not storage.existing(other_records)
     return layouts.MASKS.has_computed_name(str(path)) or SIDE_FILES.has_computed_name(str(path))
 
 
-def _expected(parts: Sequence[str]) -> tuple[dict[str, list[ShardEntry]], list[Problem]]:
+def _read_manifest(parts: Sequence[str]) -> tuple[dict[str, list[ShardEntry]], list[Problem]]:
     """Reads the manifest: returns what it says about each shard, and a `Problem` for each of its unreadable files.
 
     A shard may have several valid entries: two jobs that computed a unit at once on GPUs wrote different bytes.
@@ -127,7 +157,8 @@ def _expected(parts: Sequence[str]) -> tuple[dict[str, list[ShardEntry]], list[P
         entries = manifest.read_part(part)
         if entries is None:
             problems.append(Problem(part, "damaged", "remove"))
-        for entry in entries or ():
+            continue
+        for entry in entries:
             if entry.num_rows:
                 expected.setdefault(entry.unit, []).append(entry)
             else:  # it was removed since, went into quarantine or was skipped
@@ -135,7 +166,7 @@ def _expected(parts: Sequence[str]) -> tuple[dict[str, list[ShardEntry]], list[P
     return expected, problems
 
 
-def _doubles(dataset: Dataset, entries: Sequence[ShardEntry], command: str) -> Iterator[Problem]:
+def _repeated_inputs(dataset: Dataset, entries: Sequence[ShardEntry], command: str) -> Iterator[Problem]:
     """Yields a problem for each shard with inputs that another shard also holds, as after two concurrent jobs."""
     for entry, num_inputs in Manifest(entries).doubles():
         what = "an input" if num_inputs == 1 else f"{num_inputs} inputs"
@@ -159,18 +190,30 @@ def _examine(shard_url: str) -> ShardEntry | str:
 
 
 def _shard_problem(shard_url: str, listed: Sequence[ShardEntry], found: ShardEntry | str) -> Problem | None:
+    """Returns what is wrong with a shard, or None.
+
+    `listed` has its rows in the manifest. `found` is the row that was made from the file, or why that is unreadable.
+    """
     if isinstance(found, str):
-        return Problem(shard_url, found, "remove" if listed or is_unit(unit_of(shard_url)) else "none")
+        is_from_gwm = bool(listed) or is_unit(unit_of(shard_url))
+        return Problem(shard_url, found, "remove" if is_from_gwm else "none")
     if not listed:
         # Our shards name their source; any other Parquet file is somebody's.
         return None if found.source else Problem(shard_url, "not a shard of gwm")
-    if any(found == replace(entry, sha256=entry.sha256 or found.sha256) for entry in listed):
+    if any(_describes(entry, found) for entry in listed):
         return None
-    is_same = any(entry.sha256 == found.sha256 for entry in listed)
-    return Problem(shard_url, _difference(listed[-1], found), "rewrite the manifest" if is_same else "remove")
+    reason = _difference(listed[-1], found)
+    is_file_unchanged = any(entry.sha256 == found.sha256 for entry in listed)
+    return Problem(shard_url, reason, "rewrite the manifest" if is_file_unchanged else "remove")
+
+
+def _describes(listed: ShardEntry, found: ShardEntry) -> bool:
+    """Whether a row of the manifest equals the one made from the shard. After a killed run, it may lack the hash."""
+    return found == replace(listed, sha256=listed.sha256 or found.sha256)
 
 
 def _difference(listed: ShardEntry, found: ShardEntry) -> str:
+    """Describes the first difference between a row of the manifest and the one made from the shard."""
     if listed.num_bytes != found.num_bytes:
         return f"has {found.num_bytes} bytes, the manifest says {listed.num_bytes}"
     if listed.num_rows != found.num_rows:
@@ -180,23 +223,33 @@ def _difference(listed: ShardEntry, found: ShardEntry) -> str:
     return "its content changed: the SHA-256 differs from the manifest's"
 
 
-def _bad_records(dataset: Dataset) -> Iterator[Problem]:
+def _bad_failure_reports(dataset: Dataset) -> Iterator[Problem]:
     """Yields a `Problem` for each malformed failure report in the quarantine folder. Removing one allows a retry."""
     for url in storage.list_files(storage.join(dataset.url, "quarantine")):
         try:
             record = storage.read_json(url)
         except ValueError:
             record = None
-        if url.endswith(".json") and not (isinstance(record, dict) and record.keys() >= QUARANTINE_KEYS):
+        is_complete = isinstance(record, dict) and record.keys() >= QUARANTINE_KEYS
+        if url.endswith(".json") and not is_complete:
             yield Problem(url, "not a record of quarantine", "remove")
 
 
+def _bad_side_files(dataset: Dataset, entries: Sequence[ShardEntry]) -> Iterator[Problem]:
+    """Yields a `Problem` for each bad file among those that videos have beside their shards, such as tracks."""
+    names_with_shards = {entry.source for entry in entries}
+    for url, reason in SideFiles(dataset).problems(names_with_shards):
+        yield Problem(url, reason, "remove")
+
+
 def _foreign_files(dataset: Dataset) -> Iterator[Problem]:
+    """Yields a `Problem` for each file in the dataset whose path is none that gwm writes."""
     for url in storage.list_files(dataset.url):
         if not OURS.fullmatch(storage.relative(url, dataset.url)):
             yield Problem(url, "not a file of gwm")
 
 
 def _abandoned_files(dataset: Dataset) -> Iterator[Problem]:
+    """Yields a `Problem` for each temporary file that is too old to belong to a running job."""
     for url in storage.list_temporary_files(dataset.url, older_than_s=ABANDONED_AFTER_S):
         yield Problem(url, "left by a run that was killed while writing", "remove")

@@ -1,0 +1,183 @@
+"""Brings an output in line with one listing of a job's inputs.
+
+To *reconcile* an input is to count its valid results, to schedule its outdated ones for deletion, and to return the
+work that it still needs. `finished.py` and `missing.py` judge the results, and `removals.py` deletes them.
+"""
+
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from functools import cache
+
+from gwm.common.console import counted, say_once
+from gwm.config import PrepareConfig, SegmentConfig
+from gwm.formats.dataset import Dataset
+from gwm.formats.input_index import Manifest
+from gwm.formats.manifest import name_hash
+from gwm.inputs.kinds import Source
+from gwm.resume.corrections import correct_rows
+from gwm.resume.finished import EarlierCounts, FinishedInputs
+from gwm.resume.missing import JobScope, Missing, MissingCounts
+from gwm.resume.removals import Removals
+from gwm.resume.units import Input, Outcome
+
+
+class Reconciler:
+    """Reconciles each listed input with the output, and at the end the inputs that the listing has not shown."""
+
+    def __init__(
+        self,
+        config: PrepareConfig | SegmentConfig,
+        output: Dataset,
+        manifest: Manifest,
+        *,
+        retry: bool,
+        may_delete: bool,
+        is_dry: bool,
+    ) -> None:
+        """Prepares for one listing.
+
+        Args:
+            config: the job's options.
+            output: the job's output.
+            manifest: its index of finished inputs.
+            retry: whether images and frames without a mask are tried again.
+            may_delete: whether any result may be deleted.
+            is_dry: whether this is a dry run, which corrects no rows.
+        """
+        self._spec = config.videos if isinstance(config, PrepareConfig) else config.images
+        self._prune = config.prune
+        self._output = output
+        self._manifest = manifest
+        self._may_delete = may_delete
+        self._is_dry = is_dry
+        frames = config.frames if isinstance(config, SegmentConfig) else None
+        self.finished = FinishedInputs(output, manifest, retry=retry, frames=frames)
+        self._scope = JobScope(output, self._spec, prune=config.prune)
+        self._removals = Removals(output, manifest)
+        self._counts = EarlierCounts()
+        self._missing_counts = MissingCounts(self._scope)
+        self._has_list = False
+        """Whether any input comes from a list file."""
+        self._has_unchecked = False
+        """Whether a list names finished inputs that are remote, so that it is not known if they have changed."""
+
+    def reconcile_unchanged_images(self, sources: Sequence[Source]) -> list[Source]:
+        """Counts a batch's finished and unchanged images at once. Returns the inputs to reconcile one by one."""
+        existing = self.finished.without_deleted(sources)
+        finished_chunks, others = self.finished.split_off_unchanged_images(existing)
+        self._note_list_entries(existing)
+        self._counts.add_image_chunks(finished_chunks)
+        return others
+
+    def _note_list_entries(self, sources: Sequence[Source]) -> None:
+        """Remembers if some of these inputs come from a list, and if changes to them would go unnoticed."""
+        from_list = [source for source in sources if source.size_bytes is None]
+        if not from_list:
+            return
+        self._has_list = True
+        if not self._has_unchecked:
+            self._has_unchecked = self.finished.knows_any_without_version(from_list)
+
+    def reconcile_image(self, image: Source) -> bool:
+        """Counts an image's valid result, and schedules the others for deletion. Returns whether it needs work."""
+        results = self.finished.image_results(image)
+        for result in results.outdated:
+            self._removals.schedule_result(image.name, result.entry)
+        if results.valid is not None:
+            num_errors = 1 if results.valid.has_error else 0
+            self._counts.add_image_chunks([results.valid.entry], num_errors)
+            return False
+        had_mask = any(not result.has_error for result in results.outdated)
+        if had_mask:  # an error, or a run without `cutouts`, would not overwrite its files
+            self._removals.schedule_image_files(image.name)
+        return True
+
+    def reconcile_video(self, video: Source, max_units: int | None) -> Input | None:
+        """Schedules the outdated results of a video or archive for deletion, and returns its remaining work.
+
+        If it has none, it is counted as finished. A frame budget allows it `max_units` more units.
+        """
+        results = self.finished.video_results(video)
+        for entry in results.outdated:
+            self._removals.schedule_result(video.name, entry)
+        for name, chunk in self.finished.stills_replaced_by(video, results):
+            self._removals.schedule_result(name, chunk)
+            self._removals.schedule_image_files(name)
+        work = self.finished.remaining_work(video, results, max_units)
+        if work is None:
+            self._counts.add_video(results.settled)
+        return work
+
+    def reconcile_missing(self, is_in_part: Callable[[int], bool]) -> None:
+        """Counts the inputs that the complete listing has not shown, and with `prune=true` prunes those that are gone.
+
+        A video whose frames are now still images is scheduled for deletion in any case. `is_in_part` tells by the hash
+        of its name whether `part=` assigns an input to this job; all others are left alone.
+        """
+
+        @cache  # a video has many units
+        def is_replaced_by_stills(video_name: str) -> bool:
+            return not self._has_list and self.finished.is_replaced_by_stills(
+                video_name, self._scope.includes
+            )
+
+        for entry, name_hashes in self.finished.not_looked_up():
+            missing = Missing(entry, set(filter(is_in_part, name_hashes)))
+            if not missing.name_hashes:
+                continue
+            if entry.is_video and is_replaced_by_stills(entry.source):
+                self._removals.schedule_result(entry.source, entry)
+            elif self._prune and self._may_delete:
+                self._count_and_prune(missing)
+            else:
+                self._missing_counts.add(missing)
+        self._missing_counts.count_unread()
+        self._counts.add_gone(self._missing_counts.num_gone)
+
+    def _count_and_prune(self, missing: Missing) -> None:
+        """Counts a unit's missing inputs, and schedules the results of those that are gone for deletion.
+
+        The files of loose images are deleted at once, so that their names need not be kept.
+        """
+        gone_names = self._scope.gone_names(missing)
+        self._missing_counts.add_known(missing, gone={name_hash(name) for name in gone_names})
+        for name in gone_names:
+            self._removals.schedule_result(name, missing.entry)
+        is_image_chunk = not missing.entry.video_units
+        if is_image_chunk:
+            self._removals.delete_image_files_now(gone_names, missing.entry)
+
+    def update_output(self) -> None:
+        """Writes corrected keys and `keep_columns` into the shards, and deletes the scheduled results if allowed."""
+        shards_to_correct = self._manifest.take_described()
+        if shards_to_correct and not self._is_dry:
+            correct_rows(self._output, shards_to_correct, self._manifest)
+        if self._may_delete:
+            self._removals.delete_scheduled()
+        self._removals.clear_schedule()
+
+    def drain_counts(self) -> Iterator[Outcome]:
+        """Yields the counts of earlier runs' work that was found since the last call."""
+        return self._counts.drain()
+
+    def warn_of_stale_results(self) -> None:
+        """Tells the user which results are out of date, or may be, and yet stay in the output."""
+        url = self._output.url
+        num_gone = self._missing_counts.num_gone
+        num_of_other_jobs = self._missing_counts.num_of_other_jobs
+        if num_gone and not self._prune:
+            say_once(
+                f"gwm: {url} still has the results of {counted(num_gone, 'input')} that {self._spec} no "
+                "longer has, as after deleting, moving or correcting; prune=true removes them."
+            )
+        if num_of_other_jobs and self._has_list:
+            say_once(
+                f"gwm: {url} also has the results of {counted(num_of_other_jobs, 'input')} that {self._spec} "
+                "does not list. They may be another job's, so even prune=true keeps them; a new output has none."
+            )
+        if self._has_unchecked:
+            say_once(
+                "gwm: listed files in a bucket or on the web are not checked for changes; to have one processed "
+                "again, run once without its row and with prune=true.",
+                logging.INFO,
+            )
