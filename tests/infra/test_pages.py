@@ -36,6 +36,21 @@ def test_links_lead_to_files_and_headings_that_exist(page: Path) -> None:
         assert not anchor or anchor in anchors(target), link
 
 
+def test_messages_and_comments_name_pages_and_headings_that_exist() -> None:
+    """A page is named by the end of its path, which a template must not put together."""
+    suffixes = ("", ".py", ".html", ".js", ".yaml", ".yml")
+    files = [path for name in FOLDERS for path in (PROJECT / name).rglob("*") if path.suffix in suffixes]
+    written_by_scripts = {"tables.md"}
+    for file in filter(Path.is_file, [PROJECT / "NOTICE", *files]):
+        lines = [line for line in file.read_text(errors="replace").splitlines() if ".md" in line]
+        for name, anchor in re.findall(r"([\w./}-]+\.md)\b(?:#([\w-]+))?", "\n".join(lines)):
+            if name in written_by_scripts:
+                continue
+            pages = [page for page in PAGES if page.match(name)]
+            assert pages, f"{file}: {name}"
+            assert not anchor or any(anchor in anchors(page) for page in pages), f"{file}: {name}#{anchor}"
+
+
 def test_every_page_and_picture_is_shown_by_another_page() -> None:
     """People find pages by links alone; those of .github and of the folders have places where they are looked for."""
     texts = {page: BLOCK.sub("", page.read_text()) for page in PAGES}

@@ -5,8 +5,10 @@ have says so on the line above it, in a comment that readers do not see: `<!-- n
 read is a block of no language, or of another.
 """
 
+import json
 import os
 import re
+import runpy
 import shlex
 import shutil
 import signal
@@ -21,6 +23,8 @@ from typing import Any
 
 import duckdb
 import fsspec
+import pyarrow.dataset as pads
+import pyarrow.parquet as pq
 import pytest
 
 from gwm.cli.main import main
@@ -35,6 +39,7 @@ PAGES = (
     PROJECT / "pipeline/README.md",
     *sorted((PROJECT / "infra" / "guides").glob("*.md")),
 )
+EXAMPLES = PROJECT / "infra" / "examples"
 BLOCK = re.compile(r"^```([^\n`]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 NEED = re.compile(r"^<!-- needs (.+) -->\n(?=```\w)", re.MULTILINE)
 NEEDS = {
@@ -42,10 +47,8 @@ NEEDS = {
     "Docker",
     "Kubernetes",
     "Ray",
-    "SAM 2",
     "a Ray cluster",
     "a network",
-    "an instance head",
     "credentials",
     "its data set",
     "weights",
@@ -190,8 +193,8 @@ def free_port() -> int:
         return int(probe.getsockname()[1])
 
 
-OTHERS = {block.page for block in BLOCKS if block.runs} - {"buckets.md", "mlflow.md"}
-SLOW = {"cutouts.md", "export.md"}
+OTHERS = {block.page for block in BLOCKS if block.runs} - {"buckets.md", "export.md", "mlflow.md"}
+SLOW = {"cutouts.md"}
 
 
 @pytest.mark.parametrize(
@@ -202,10 +205,23 @@ def test_every_block_runs(page: str, material: Path, without_ray: None) -> None:
 
 
 @pytest.mark.slow
+def test_every_block_about_exports_runs_and_the_example_reads_its_graph(
+    material: Path, without_ray: None
+) -> None:
+    run_blocks("export.md", {})
+    names = runpy.run_path(str(EXAMPLES / "onnx_segmenter.py"))
+    assert names["mask"].shape == names["photo"].shape[:2]
+
+
+@pytest.mark.slow
 def test_every_block_about_buckets_runs(material: Path, s3: Any, ray_local: None) -> None:
     """The same commands as the tour's, and as long."""
     fsspec.filesystem("s3").put(f"{material}/videos/", f"{s3.url}/videos/", recursive=True)
     run_blocks("buckets.md", {"s3://bucket": s3.url})
+    bucket = fsspec.filesystem("s3")
+    bucket.invalidate_cache()
+    shards = bucket.glob(f"{s3.url}/try/masks/shards/*.parquet")
+    assert len(pads.dataset(shards, filesystem=bucket).to_table()["mask_rle"])
 
 
 @pytest.mark.slow
@@ -217,17 +233,32 @@ def test_every_block_about_mlflow_runs(
     shutil.rmtree(material / "masks")
     monkeypatch.setenv("MLFLOW_TRACKING_URI", mlflow_server)
     monkeypatch.setattr(sys, "path", list(sys.path))  # MLflow adds the code of a model that it loads
+    briefly = "--config conf/train_unet.yaml num_steps=20 batch_size=4 picture_every_steps=10"
+    places = {
+        "5001": str(free_port()),
+        "http://127.0.0.1:5000": mlflow_server,
+        "registered_model=gwm": f"registered_model=gwm {briefly}",
+        "2>&1 &": "2>&1 & echo $! > serve.pid",
+        "do sleep": "do kill -0 $!; sleep",  # a server that has died is not waited for
+    }
     try:
-        run_blocks("mlflow.md", {"http://127.0.0.1:5000": mlflow_server, "5001": str(free_port())})
+        names = run_blocks("mlflow.md", places)
     finally:
         with suppress(FileNotFoundError, ProcessLookupError):
             print((material / "serve.log").read_text())
             os.kill(int((material / "serve.pid").read_text()), signal.SIGKILL)
     assert (material / "masks" / "models" / "gwm" / "1" / "segmenter.json").is_file()
+    (answer,) = json.loads((material / "answer.json").read_text())["predictions"]
+    (row,) = pq.read_table(next(material.glob("masks/shards/*.parquet"))).to_pylist()
+    assert row["mask_rle"].decode() == answer["mask_rle"]
+    assert json.loads((material / "predicted.json").read_text())["predictions"] == [answer]
+    model = names["mlflow"].pyfunc.load_model("models:/gwm@champion")
+    assert model.predict([{"image": (material / "photo.jpg").read_bytes()}]) == [answer]
+    assert names["predictions"][0]["error"] is None
 
 
-def run_blocks(page: str, places: Mapping[str, str]) -> None:
-    """Runs the blocks of a page that say no need, with a test's places for theirs."""
+def run_blocks(page: str, places: Mapping[str, str]) -> dict[str, Any]:
+    """Runs the blocks of a page that say no need, with a test's places for theirs, and returns Python's names."""
     names: dict[str, Any] = {"__name__": "guide"}
     for block in BLOCKS:
         if block.page != page or not block.runs:
@@ -246,3 +277,4 @@ def run_blocks(page: str, places: Mapping[str, str]) -> None:
             for _, command, *words in commands(text):
                 given = [command, *words, *(() if "--dry-run" in words else WORDS.get(command, ()))]
                 assert main(given) == 0, f"{page}: gwm {shlex.join(given)}"
+    return names

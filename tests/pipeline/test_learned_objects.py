@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import runpy
 import shutil
 import sys
 from collections.abc import Iterator, Sequence
@@ -44,7 +45,7 @@ from tests import default_model
 from tests.discs import discs_and_squares
 from tests.pipeline.conftest import StagesOfPrepare
 from tests.pipeline.extras.serve.test_objects_of_models import served
-from tests.pipeline.test_guides import BLOCKS
+from tests.pipeline.test_guides import EXAMPLES
 from tests.pipeline.training.test_instances import no_sam
 
 NO_REPORT = {"report": {"num_samples": 0}}
@@ -314,12 +315,7 @@ def test_the_recipes_for_onnx_give_the_objects_of_the_model(
     cv2.imwrite("photo.jpg", drawn.image[..., ::-1])
     assert main(["export", "model", "model.onnx"]) == 0
     assert "finds its objects with tiles=2" in capsys.readouterr().err
-    recipes = [
-        block.text for block in BLOCKS if '("model.onnx")' in block.text or block.need == "an instance head"
-    ]
-    names: dict[str, Any] = {}
-    for recipe in recipes:
-        exec(recipe, names)
+    names = runpy.run_path(str(EXAMPLES / "onnx_segmenter.py"))
     expected = gwm.load("model", tiles=1, precision="float32")("photo.jpg")
     assert_finds(drawn.discs, expected.boxes, 0.4)
     assert [found.confidence for found in names["objects"]] == pytest.approx(expected.confidences, abs=0.01)

@@ -21,7 +21,7 @@ MOST_FAILED = 0.25
 VIDEOS_NAMED = 3
 FEW_OBJECTS = 20
 """With fewer objects in the examples, a single one changes the estimated AP50 by more than five points."""
-GUIDE = "infra/guides/examples.md"
+GUIDE = "infra/guides/objects.md"
 CORRECT_THEM = f"inspect them, and correct a few with gwm review or with boxes ({GUIDE})"
 
 

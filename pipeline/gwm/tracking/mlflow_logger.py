@@ -341,7 +341,8 @@ def _chosen_experiment(config: TrackingConfig) -> tuple[str | None, str | None]:
 def artifact_location(uri: str, output: str) -> str | None:
     """Returns the artifact location for a new experiment in a database, or None for any other tracking URI.
 
-    MLflow's default is the working directory, which Ray deletes.
+    MLflow's default is the working directory, which Ray deletes. So the artifacts go beside a SQLite file, and for
+    other databases into the output. An existing experiment keeps its location: name another one to change it.
     """
     if database := SQLITE.match(uri):
         return (Path(database[1]).absolute().parent / "mlflow_artifacts").as_uri()

@@ -1,4 +1,8 @@
-"""Writes videos for viewing: H.264 in an mp4 file that browsers play, and videos with a transparent background."""
+"""Writes videos for viewing: H.264 in an mp4 file that browsers play, and videos with a transparent background.
+
+For browsers, odd sides become even, HDR is converted for a standard screen, and sound that they cannot play becomes
+AAC.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress

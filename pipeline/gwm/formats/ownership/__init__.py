@@ -7,6 +7,10 @@ An output owns a file in one of three ways:
 - The file is a PNG that carries a checksum of its own path and content (`seals.py`).
 
 Each command declares its files as a `Layout`. Outputs from before the receipts are judged by `legacy.py`.
+
+A command looks for files in its way before any work. With more than 200,000 inputs, it names such a PNG only when the
+job reaches it, and continues. On S3, one listing shows which names of a chunk are free, so a new PNG takes one
+request. Names that are scattered over a large output, and those in other kinds of bucket, are looked up one by one.
 """
 
 from gwm.formats.ownership.files import (

@@ -3,6 +3,9 @@
 If no image has the label's name, the renamings of Label Studio, of Roboflow and of flat exports are undone. A frame
 of a video is called like its file, or by its number, in a folder that is called like the video. A label whose
 folders contradict those of the only image with its name is refused.
+
+That label is accepted if it brings a copy of that very image. Such copies are also compared with the paired images,
+and a warning says if any look different.
 """
 
 import posixpath

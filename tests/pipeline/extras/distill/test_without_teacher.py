@@ -24,7 +24,7 @@ from gwm_model.detector.compact.mobilenet import published_mobilenet
 from gwm_model.postprocessing.sam import Outline
 from tests.conftest import missing_download
 from tests.pipeline.extras.distill.test_distill import run, shapes, summary_of, write_shapes
-from tests.pipeline.test_guides import BLOCKS
+from tests.pipeline.test_guides import BLOCKS, EXAMPLES
 from tests.pipeline.test_learned_objects import scores_of
 from tests.pipeline.training.test_instances import no_sam
 
@@ -186,7 +186,8 @@ def test_both_onnx_recipes_of_the_guide_give_the_objects_of_gwm_load(
     shutil.copytree(detector, "detector")
     assert run("export", "detector", "detector.onnx") == 0
     assert run("export", "detector", "network.onnx", "format=onnx_network") == 0
-    whole, bare = (block for block in BLOCKS if (block.page, block.language) == ("distilling.md", "python"))
+    (whole,) = (block.text for block in BLOCKS if '("detector.onnx")' in block.text)
+    bare = (EXAMPLES / "opencv_detector.py").read_text()
     find = gwm.load("detector")
     for image in (cv2.resize(shapes(21).image, (701, 533)), shapes(22).image, np.zeros((50, 90, 3), "u1")):
         cv2.imwrite("photo.jpg", image[..., ::-1])
@@ -194,7 +195,7 @@ def test_both_onnx_recipes_of_the_guide_give_the_objects_of_gwm_load(
         assert len(found.boxes) >= 9 * image.any()
         for recipe in (whole, bare):
             names: dict[str, Any] = {}
-            exec(recipe.text, names)
+            exec(recipe, names)
             boxes = np.reshape(names["boxes"], (-1, 4))
             assert len(boxes) == len(found.boxes)
             for box, confidence in zip(found.boxes, found.confidences, strict=True):

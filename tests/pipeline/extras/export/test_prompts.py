@@ -1,7 +1,6 @@
-"""Prompts lie on their objects, and the guide's own lines hand them to a stand-in for SAM 2, which no test installs."""
+"""Prompts lie on their objects, and the example script hands them to a stand-in for SAM 2, which no test installs."""
 
 import json
-import re
 import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -19,7 +18,7 @@ from gwm.extras.export.export import export
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import MASK_SCHEMA_VERSION, MaskRow, encode_mask, mask_table
 
-GUIDE = Path(__file__).parents[4] / "infra" / "guides" / "export.md"
+SCRIPT = Path(__file__).parents[4] / "infra" / "examples" / "track_with_sam2.py"
 SIZE = 60, 80
 
 
@@ -131,8 +130,7 @@ def guide(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     monkeypatch.setitem(sys.modules, "sam2", ModuleType("sam2"))
     monkeypatch.setitem(sys.modules, module.__name__, module)
     monkeypatch.chdir(tmp_path)
-    blocks = re.findall(r"^```python\n(.*?)^```$", GUIDE.read_text(), re.MULTILINE | re.DOTALL)
-    return next(block for block in blocks if "sam2" in block)
+    return SCRIPT.read_text()
 
 
 def test_the_guide_prompts_sam_2_once_for_each_object_of_a_video(guide: str, tmp_path: Path) -> None:

@@ -1,4 +1,11 @@
-"""Finds the frames at which a track's class changes for good, and tells them from a detector's mistakes."""
+"""Finds the frames at which a track's class changes for good, and tells them from a detector's mistakes.
+
+Linking disregards classes. A change of class then ends no track in these cases:
+
+- The object keeps the size of its box and its colours, and so is only misnamed, for however long.
+- The new class leads the former one by no more than a flicker, or than `tracks.min_length_s`.
+- The former class is back within `tracks.max_hidden_s`.
+"""
 
 from collections.abc import Sequence
 from typing import NamedTuple
