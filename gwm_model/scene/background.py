@@ -3,7 +3,8 @@
 Images are RGB in levels of 0 to 255, all of one size.
 """
 
-from collections.abc import Iterator, Sequence
+import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Self
 
@@ -11,43 +12,69 @@ import cv2
 import numpy as np
 from jaxtyping import Bool, Float, UInt8
 
-Picture = UInt8[np.ndarray, "h w 3"]
-Grey = UInt8[np.ndarray, "h w"]
+from gwm_model.scene.alignment import (
+    MEDIAN_STRIDE,
+    NOISE_LEVELS,
+    OUTLIER_LEVELS,
+    Homography,
+    Picture,
+    Region,
+    alignment,
+    keeps_view,
+    overlap_mask,
+    to_grey,
+    warped,
+)
+
 Map = Float[np.ndarray, "h w"]
-Homography = Float[np.ndarray, "3 3"]
-Region = Bool[np.ndarray, "h w"] | None
-"""The pixels that count, at the same place in every frame; None for all."""
 
 FEWEST_FRAMES = 3
 """A pixel's background counts as unknown if fewer frames than this show it."""
-FEWEST_POINTS, INLIER_PX = 12, 1.0
-LEAST_OVERLAP = 0.3
-OUTLIER_LEVELS = 20
-"""Pixel differences are clipped to this when an alignment is scored, so that moving objects do not dominate it."""
-NOISE_LEVELS = 4
-"""Frames whose mean difference in levels is below this count as one view, even with too little texture to prove it."""
-CLEAR_GAIN = 0.8
-"""An alignment counts as camera motion if it cuts the difference to this fraction; else it may follow an object."""
-CELL_PX, REACH_CELLS = 4, 1.5
-"""Size of the cells in which frames are compared, and the sigma in cells of the Gaussian that smooths differences."""
-LEAST_SUPPORT = 0.5
+FEWEST_SHARED = 5
+"""A shared background needs this many frames. In the median of fewer, the frame to be labelled must count too."""
+MAX_MOVED_SHARE = 0.25
+"""Frames share a background if at most this share of them shows another view."""
+
+# Content that recurs, and so is scenery:
+CELL_PX = 4
+"""The size of the cells in which frames are compared."""
+BLUR_SIGMA_CELLS = 1.5
+"""The sigma of the Gaussian that smooths the differences between cells."""
+MIN_SUPPORT = 0.5
 """A frame enters a pixel's median if its content there recurs at least this much, relative to the best frame's."""
-DISTANT, LEAST_LIKENESS = 0.25, 0.4
-"""Frames are only left out of a median where two, this fraction of the video apart, are this alike (no parallax)."""
-FEWEST_VACATED, LEAST_PIECE_PX, SHARPER = 2, 16, 2.0
-"""Evidence that a resting object has left: least frames, least area, and how much sharper its outline is with it."""
-MOST_STIRRING = 0.05
-MOST_SHIFT = 0.01
-"""A camera has kept its view if no corner of the frame has moved by more than this share of the longer side."""
-MOST_MOVED, FEWEST_SHARED = 0.25, 5
-"""Frames share a background if at most this share of them shows another view. In the median of fewer frames than the
-second number, the frame that is to be labelled must count too."""
+DISTANT_SHARE = 0.25
+"""Two frames are distant if they are more than this share of the video apart."""
+MIN_DISTANT_SIMILARITY = 0.4
+"""Frames are only left out of a median where two distant ones are this similar, which rules out parallax."""
+
+# Objects that rest, and then leave:
+MIN_VACATED_FRAMES = 2
+"""An object is taken out of the median where at least this many frames show the scenery behind it."""
+MIN_VACATED_AREA_PX = 16
+"""A smaller region is no evidence that an object has left."""
+MIN_EDGE_RATIO = 2.0
+"""An object has left if the edges along its outline are this many times stronger in the median than in the frame."""
+MAX_MOVING_SHARE = 0.05
+"""A changed region is new scenery if less than this share of its pixels shows motion, and otherwise a visitor."""
+
+MERGING_KERNEL = np.ones((5, 5), np.uint8)
+"""Closing or dilating with this kernel joins changed pixels that lie near each other."""
+ABOVE_ALL_LEVELS = np.int16(2**14)
+"""Stands for an unseen value, which is thus sorted last."""
 
 
 class NumberedFrame(NamedTuple):
     """A video frame with its time, which may be a frame number or any other measure."""
 
     picture: Picture
+    time: float
+
+
+class _AlignedFrame(NamedTuple):
+    """A frame that is warped onto another, with the pixels that it shows there."""
+
+    picture: Picture
+    is_seen: Bool[np.ndarray, "h w"]
     time: float
 
 
@@ -76,25 +103,29 @@ class Background:
         times: Float[np.ndarray, " N"],
     ) -> Self:
         """Estimates the background from aligned frames; `is_seen` marks the valid pixels of each."""
-        levels = frames.astype(np.int16)
-        for frame, seen in zip(levels, is_seen, strict=True):
-            frame -= brightening(frame, frames[0], seen & is_seen[0]).astype(np.int16)
+        levels = _match_exposure(frames, is_seen)
         is_known = is_seen.sum(0) >= FEWEST_FRAMES
         is_seen = is_seen.copy()
         # Outside a region of interest, the first frame stands for the background.
         is_seen[0] |= ~is_seen.any(0)
         is_used = _recurring(levels, is_seen, times)
         median = _quantile(levels, is_used[..., None], 0.5)
-        is_vacated = np.stack([vacated(*each, median) for each in zip(levels, is_seen, strict=True)])
-        if (is_rested_on := is_vacated.sum(0) >= FEWEST_VACATED).any():
-            is_used = np.where(is_rested_on, is_vacated, is_used)
+
+        # Where a resting object has entered the median, only the frames without it count.
+        is_vacated = np.stack(
+            [vacated(frame, seen, median) for frame, seen in zip(levels, is_seen, strict=True)]
+        )
+        has_resting_object = is_vacated.sum(0) >= MIN_VACATED_FRAMES
+        if has_resting_object.any():
+            is_used = np.where(has_resting_object, is_vacated, is_used)
             median = _quantile(levels, is_used[..., None], 0.5)
+
         change = largest(abs(levels - median))
         spread = np.stack([_quantile(change, is_used, 0.5), _quantile(change, is_seen, 0.9)], -1)
         return cls(
-            median.clip(0, 255).astype(np.float32),
-            spread.clip(0, 255).astype(np.float32),
-            is_known,
+            median=median.clip(0, 255).astype(np.float32),
+            spread=spread.clip(0, 255).astype(np.float32),
+            is_known=is_known,
         )
 
     @classmethod
@@ -103,13 +134,15 @@ class Background:
     ) -> Self:
         """Estimates the background behind the frame `view` by aligning `frames` to it; `spare` ones fill in."""
         size = view.picture.shape[:2]
-        aligned = [(view.picture, np.ones(size, np.bool_), view.time)]
-        for frame, time in (*frames, *spare):
-            if sum(seen.mean() for _, seen, _ in aligned) > len(frames):
+        aligned = [_AlignedFrame(view.picture, np.ones(size, np.bool_), view.time)]
+        for frame in (*frames, *spare):
+            frames_per_pixel = sum(other.is_seen.mean() for other in aligned)
+            if frames_per_pixel > len(frames):
                 break
-            if (homography := alignment(frame, view.picture)) is not None:
-                aligned.append((warped(frame, homography), _covered(size, homography), time))
-        return cls.of(*map(np.stack, zip(*aligned, strict=True)))
+            homography = alignment(frame.picture, view.picture)
+            if homography is not None:
+                aligned.append(_warp_frame(frame, homography))
+        return cls.of(*_stack(aligned))
 
     @classmethod
     def of_static_camera(cls, view: NumberedFrame, others: Sequence[NumberedFrame]) -> Self | None:
@@ -122,20 +155,25 @@ class Background:
 
         A changed region that also shows motion is left as it was: it is a visitor who has stayed for all these frames.
         """
-        own = self.median * np.median((earlier + 1.0) / (self.median + 1.0))
-        differs = cv2.blur(largest(abs(own - earlier)), (3, 3)) > OUTLIER_LEVELS
-        count, pieces = cv2.connectedComponents(cv2.dilate(differs.view(np.uint8), np.ones((5, 5), np.uint8)))
-        stirring = np.bincount(pieces[self.spread[..., 1] > OUTLIER_LEVELS], minlength=count)
-        is_still = (stirring < MOST_STIRRING * np.bincount(pieces.ravel()))[pieces] & (pieces > 0)
-        return np.where(is_still[..., None], own.clip(0, 255).astype(np.uint8), earlier)
+        exposure_gain = np.median((earlier + 1.0) / (self.median + 1.0))
+        current = self.median * exposure_gain
+        differs = cv2.blur(largest(abs(current - earlier)), (3, 3)) > OUTLIER_LEVELS
+        num_components, components = _merged_components(differs.view(np.uint8))
+
+        shows_motion = self.spread[..., 1] > OUTLIER_LEVELS
+        moving_areas = np.bincount(components[shows_motion], minlength=num_components)
+        areas = np.bincount(components.ravel())
+        is_still = moving_areas < MAX_MOVING_SHARE * areas
+        is_new_scenery = is_still[components] & (components > 0)
+        return np.where(is_new_scenery[..., None], current.clip(0, 255).astype(np.uint8), earlier)
 
     def moved(self, homography: Homography | None) -> "Background":
         """Warps the background into another frame; without a homography, all of it is marked as unknown."""
         if homography is None:
             return Background(self.median, self.spread, np.zeros_like(self.is_known))
-        is_known = (warped(self.is_known.astype(np.float32), homography) > 0.99) & _covered(
-            self.is_known.shape, homography
-        )
+        # A warped pixel is known only if it is interpolated from known ones alone.
+        known_share = warped(self.is_known.astype(np.float32), homography)
+        is_known = (known_share > 0.99) & overlap_mask(self.is_known.shape, homography)
         return Background(warped(self.median, homography), warped(self.spread, homography), is_known)
 
 
@@ -148,16 +186,31 @@ def aligned_to_static_view(
     """
     if 1 + len(others) < FEWEST_SHARED:
         return None
-    size, num_moved = view.picture.shape[:2], 0
-    aligned = [(view.picture, _covered(size, np.eye(3), within), view.time)]
-    for frame, time in others:
-        homography = alignment(frame, view.picture, within)
-        num_moved += not keeps_view(homography, size, within)
-        if num_moved > MOST_MOVED * len(others):
+    size = view.picture.shape[:2]
+    aligned = [_warp_frame(view, np.eye(3), within)]
+    num_moved = 0
+    for frame in others:
+        homography = alignment(frame.picture, view.picture, within)
+        if not keeps_view(homography, size, within):
+            num_moved += 1
+        if num_moved > MAX_MOVED_SHARE * len(others):
             return None
         if homography is not None:
-            aligned.append((warped(frame, homography), _covered(size, homography, within), time))
-    return AlignedFrames(*map(np.stack, zip(*aligned, strict=True)))
+            aligned.append(_warp_frame(frame, homography, within))
+    return _stack(aligned)
+
+
+def _warp_frame(frame: NumberedFrame, homography: Homography, within: Region = None) -> _AlignedFrame:
+    is_seen = overlap_mask(frame.picture.shape[:2], homography, within)
+    return _AlignedFrame(warped(frame.picture, homography), is_seen, frame.time)
+
+
+def _stack(aligned: Sequence[_AlignedFrame]) -> AlignedFrames:
+    return AlignedFrames(
+        frames=np.stack([frame.picture for frame in aligned]),
+        is_seen=np.stack([frame.is_seen for frame in aligned]),
+        times=np.array([frame.time for frame in aligned]),
+    )
 
 
 def largest(channels: np.ndarray) -> np.ndarray:
@@ -169,46 +222,27 @@ def brightening(
     frame: np.ndarray, other: np.ndarray, where: Bool[np.ndarray, "h w"]
 ) -> Float[np.ndarray, " 3"]:
     """Returns each channel's median difference between two frames, as an estimate of a change in exposure."""
-    signed = (frame[::4, ::4].astype(np.float32) - other[::4, ::4])[where[::4, ::4]]
-    return np.asarray(np.median(signed, 0)) if len(signed) else np.zeros(3, np.float32)
+    sparse_grid = np.s_[::4, ::4]
+    differences = frame[sparse_grid].astype(np.float32) - other[sparse_grid]
+    compared = differences[where[sparse_grid]]
+    if not len(compared):
+        return np.zeros(3, np.float32)
+    return np.asarray(np.median(compared, 0))
+
+
+def _match_exposure(frames: UInt8[np.ndarray, "N h w 3"], is_seen: Bool[np.ndarray, "N h w"]) -> np.ndarray:
+    """Returns aligned frames as signed integers, each shifted to the exposure of the first."""
+    levels = frames.astype(np.int16)
+    for frame, seen in zip(levels, is_seen, strict=True):
+        frame -= brightening(frame, frames[0], seen & is_seen[0]).astype(np.int16)
+    return levels
 
 
 def temporal_variation(frames: UInt8[np.ndarray, "N h w 3"]) -> Map:
     """Returns each pixel's mean deviation from its temporal median, without alignment; it is low on burnt-in logos."""
-    grey = np.stack([_grey(frame) for frame in frames]).astype(np.int16)
-    return np.asarray(abs(grey - _sorted(grey.copy())[len(grey) // 2]).mean(0, np.float32))
-
-
-def alignment(frame: Picture, view: Picture, within: Region = None) -> Homography | None:
-    """Returns the homography that maps a frame onto a reference frame; None if they do not show the same scenery."""
-    source, target, identity = _grey(frame), _grey(view), np.eye(3)
-    standing = best_error = _error(source, target, identity, within)
-    best = identity
-    for homography in _candidates(source, target, within):
-        if (error := _error(source, target, homography, within)) < min(best_error, CLEAR_GAIN * standing):
-            best, best_error = homography, error
-    unrelated = _error(_mirrored(source, within), target, identity, within)
-    return best if best_error < CLEAR_GAIN * unrelated or best_error < NOISE_LEVELS else None
-
-
-def keeps_view(homography: Homography | None, size: Sequence[int], within: Region = None) -> bool:
-    """Whether an `alignment` of frames with this height and width shows a camera that at most trembles."""
-    if homography is None:
-        return False
-    left, top, width, height = (
-        (0, 0, size[1], size[0]) if within is None else cv2.boundingRect(within.view(np.uint8))
-    )
-    corners = np.array([[(x, y) for x in (left, left + width) for y in (top, top + height)]], np.float64)
-    return bool(abs(cv2.perspectiveTransform(corners, homography) - corners).max() <= MOST_SHIFT * max(size))
-
-
-def warped(image: np.ndarray, homography: Homography) -> np.ndarray:
-    """Warps an image by a homography, keeping its size."""
-    if (homography == np.eye(3)).all():
-        return image
-    return np.asarray(
-        cv2.warpPerspective(image, homography, image.shape[1::-1], borderMode=cv2.BORDER_REPLICATE)
-    )
+    grey = np.stack([to_grey(frame) for frame in frames]).astype(np.int16)
+    median = _sort_in_place(grey.copy())[len(grey) // 2]
+    return np.asarray(abs(grey - median).mean(0, np.float32))
 
 
 def _recurring(
@@ -218,22 +252,38 @@ def _recurring(
 
     Scenery comes back unchanged, even if visitors hide it most of the time. A resting object stays only for a while.
     """
-    size = frames.shape[2:0:-1]
-    grid = tuple(-(-side // CELL_PX) for side in size)
-    small = np.stack([cv2.resize(frame, grid, interpolation=cv2.INTER_AREA) for frame in frames], 2)
-    seen = np.stack([cv2.resize(each.astype(np.uint8), grid) for each in is_seen], 2)
-    supports, comes_back = [], np.zeros(grid[::-1], np.float32)
+    height, width = frames.shape[1:3]
+    grid_size = (math.ceil(width / CELL_PX), math.ceil(height / CELL_PX))
+    # The frames lie along axis 2, so that OpenCV blurs them all at once, as channels.
+    cells = np.stack([cv2.resize(frame, grid_size, interpolation=cv2.INTER_AREA) for frame in frames], 2)
+    seen_cells = np.stack([cv2.resize(seen.astype(np.uint8), grid_size) for seen in is_seen], 2)
+
+    supports = []
+    best_distant_similarity = np.zeros(cells.shape[:2], np.float32)
     for number, time in enumerate(times):
-        change = largest(abs(small - small[:, :, number, None])).astype(np.float32) * seen
-        around = cv2.GaussianBlur(change, (0, 0), REACH_CELLS).reshape(seen.shape)
-        likeness = 1 / (1 + (around / NOISE_LEVELS) ** 2)
-        weights = (abs(times - time) * seen).astype(np.float32)
-        supports.append(cv2.resize((likeness * weights).sum(2) / (weights.sum(2) + 1e-6), size))
-        is_distant = (weights > DISTANT * np.ptp(times)) & (seen[:, :, number, None] > 0)
-        comes_back = np.maximum(comes_back, (likeness * is_distant).max(2))
-    support = np.stack(supports) * is_seen
-    least = LEAST_SUPPORT * support.max(0) * (cv2.resize(comes_back, size) > LEAST_LIKENESS)
-    return np.asarray(is_seen & (support >= least))
+        similarity = _similarity_to_frame(cells, seen_cells, number)
+        # A frame's support is its mean similarity to the others, weighted by how far apart in time they are.
+        time_gaps = (abs(times - time) * seen_cells).astype(np.float32)
+        cell_support = (similarity * time_gaps).sum(2) / (time_gaps.sum(2) + 1e-6)
+        supports.append(cv2.resize(cell_support, (width, height)))
+
+        is_distant = (time_gaps > DISTANT_SHARE * np.ptp(times)) & (seen_cells[:, :, number, None] > 0)
+        distant_similarity = np.where(is_distant, similarity, 0).max(2)
+        best_distant_similarity = np.maximum(best_distant_similarity, distant_similarity)
+
+    support = np.where(is_seen, np.stack(supports), 0)
+    anything_recurs = cv2.resize(best_distant_similarity, (width, height)) > MIN_DISTANT_SIMILARITY
+    min_support = np.where(anything_recurs, MIN_SUPPORT * support.max(0), 0)
+    return np.asarray(is_seen & (support >= min_support))
+
+
+def _similarity_to_frame(
+    cells: np.ndarray, seen_cells: UInt8[np.ndarray, "i j N"], number: int
+) -> Float[np.ndarray, "i j N"]:
+    """Compares all frames' `cells` [i, j, N, 3] with one frame's: 1 means equal, and 0.5 apart by NOISE_LEVELS."""
+    change = largest(abs(cells - cells[:, :, number, None])).astype(np.float32) * seen_cells
+    smooth_change = cv2.GaussianBlur(change, (0, 0), BLUR_SIGMA_CELLS).reshape(seen_cells.shape)
+    return np.asarray(1 / (1 + (smooth_change / NOISE_LEVELS) ** 2))
 
 
 def vacated(
@@ -243,119 +293,67 @@ def vacated(
 
     The region in which the two differ has the object's outline, and only the image with the object has edges there.
     """
-    change = largest(abs(frame - median)).astype(np.float32) * is_seen
-    if not is_seen.any() or (noise := np.median(change[is_seen][::7])) > NOISE_LEVELS:
+    if not is_seen.any():
+        return np.zeros_like(is_seen)
+    change = largest(abs(frame - median)).astype(np.float32)
+    change[~is_seen] = 0
+    noise = np.median(change[is_seen][::MEDIAN_STRIDE])
+    if noise > NOISE_LEVELS:
         return np.zeros_like(is_seen)  # parallax and blur make such regions too
-    differs = cv2.blur(change, (3, 3)) > 2 * NOISE_LEVELS + 3 * noise
-    region = cv2.morphologyEx(differs.astype(np.uint8), cv2.MORPH_CLOSE, np.ones((5, 5), np.uint8))
-    count, pieces = cv2.connectedComponents(cv2.dilate(region, np.ones((5, 5), np.uint8)))
-    normal = np.stack(_gradient(cv2.blur(region.astype(np.float32), (3, 3))))
-    edge = np.nonzero(normal.any(0))
-    with_it, without = (
-        np.bincount(pieces[edge], largest(abs(_across(each, normal, edge))), count)
-        for each in (median, frame)
-    )
-    has_left = (with_it > SHARPER * without) & (
-        np.bincount(pieces[region > 0], minlength=count) >= LEAST_PIECE_PX
-    )
-    return np.asarray(has_left[pieces] & is_seen)
+    well_above_noise = 2 * NOISE_LEVELS + 3 * noise
+    differs = cv2.blur(change, (3, 3)) > well_above_noise
+    region = cv2.morphologyEx(differs.astype(np.uint8), cv2.MORPH_CLOSE, MERGING_KERNEL)
+    num_components, components = _merged_components(region)
+
+    normals = np.stack(_gradient(cv2.blur(region.astype(np.float32), (3, 3))))
+    outline = np.nonzero(normals.any(0))
+
+    def edge_strengths(image: np.ndarray) -> np.ndarray:
+        """Sums an image's contrast across the outline of each component."""
+        contrast = largest(abs(_derivative_along(image, normals, outline)))
+        return np.bincount(components[outline], weights=contrast, minlength=num_components)
+
+    is_object_in_median = edge_strengths(median) > MIN_EDGE_RATIO * edge_strengths(frame)
+    areas_px = np.bincount(components[region > 0], minlength=num_components)
+    has_left = is_object_in_median & (areas_px >= MIN_VACATED_AREA_PX)
+    return np.asarray(has_left[components] & is_seen)
 
 
-def _gradient(image: np.ndarray) -> list[np.ndarray]:
-    return [cv2.Sobel(image, cv2.CV_32F, *order) for order in ((1, 0), (0, 1))]
+def _merged_components(mask: UInt8[np.ndarray, "h w"]) -> tuple[int, np.ndarray]:
+    """Returns the number of a dilated mask's components, and each pixel's; all that is outside is component 0."""
+    num_components, components = cv2.connectedComponents(cv2.dilate(mask, MERGING_KERNEL))
+    return num_components, components
 
 
-def _across(image: np.ndarray, normal: np.ndarray, at: tuple[np.ndarray, ...]) -> np.ndarray:
-    """Returns each channel's derivative along `normal`, at some pixels."""
-    along_x, along_y = (
-        each[at] * own[at][:, None] for each, own in zip(_gradient(image), normal, strict=True)
-    )
+def _gradient(image: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Returns an image's Sobel derivatives along x and y."""
+    return cv2.Sobel(image, cv2.CV_32F, dx=1, dy=0), cv2.Sobel(image, cv2.CV_32F, dx=0, dy=1)
+
+
+def _derivative_along(
+    image: np.ndarray, directions: Float[np.ndarray, "2 h w"], pixels: tuple[np.ndarray, ...]
+) -> Float[np.ndarray, "n 3"]:
+    """Returns each channel's derivative at some pixels, along the direction that each pixel has."""
+    gradient_x, gradient_y = _gradient(image)
+    direction_x, direction_y = directions
+    along_x = gradient_x[pixels] * direction_x[pixels][:, None]
+    along_y = gradient_y[pixels] * direction_y[pixels][:, None]
     return np.asarray(along_x + along_y)
-
-
-def _candidates(source: Grey, target: Grey, within: Region) -> Iterator[Homography]:
-    """Yields candidate homographies from tracked corners, and if few agree, from ORB matches, which reach further."""
-    near, agreeing = _tracked(source, target, np.eye(3), within)
-    if near is not None:
-        yield near
-    if agreeing < 0.6 and (coarse := _matched(source, target, within)) is not None:
-        far, _ = _tracked(source, target, coarse, within)
-        yield coarse if far is None else far
-
-
-def _tracked(
-    source: Grey, target: Grey, start: Homography, within: Region
-) -> tuple[Homography | None, float]:
-    """Refines the homography `start` by Lucas-Kanade tracking; returns it with the fraction of inlier corners."""
-    moved, covered = warped(source, start), _covered(source.shape, start, within).astype(np.uint8)
-    corners = cv2.goodFeaturesToTrack(moved, 200, 0.005, max(source.shape) / 24, mask=covered)
-    if corners is None or len(corners) < FEWEST_POINTS:
-        return None, 0.0
-    found, is_found, _ = cv2.calcOpticalFlowPyrLK(moved, target, corners, corners.copy(), winSize=(13, 13))
-    kept = is_found.ravel() > 0
-    if kept.sum() < FEWEST_POINTS:
-        return None, 0.0
-    step, inliers = cv2.findHomography(corners[kept], found[kept], cv2.RANSAC, INLIER_PX, maxIters=300)
-    if step is None or inliers.sum() < FEWEST_POINTS:
-        return None, 0.0
-    return step @ start, float(inliers.sum() / len(corners))
-
-
-def _matched(source: Grey, target: Grey, within: Region) -> Homography | None:
-    """Estimates a similarity transform from matched ORB descriptors; returns None if too few match."""
-    orb = cv2.ORB.create(400, nlevels=4, edgeThreshold=15, patchSize=15, fastThreshold=8)
-    mask = None if within is None else within.view(np.uint8)
-    (points, descriptors), (others, theirs) = (orb.detectAndCompute(each, mask) for each in (source, target))
-    if min(len(points), len(others)) < FEWEST_POINTS:
-        return None
-    matches = cv2.BFMatcher(cv2.NORM_HAMMING, crossCheck=True).match(descriptors, theirs)
-    if len(matches) < FEWEST_POINTS:
-        return None
-    pairs = np.array([(points[each.queryIdx].pt, others[each.trainIdx].pt) for each in matches], np.float32)
-    similarity, inliers = cv2.estimateAffinePartial2D(
-        pairs[:, 0].copy(), pairs[:, 1].copy(), ransacReprojThreshold=3
-    )
-    return None if similarity is None or inliers.sum() < FEWEST_POINTS else np.vstack([similarity, [0, 0, 1]])
-
-
-def _error(source: Grey, target: Grey, homography: Homography, within: Region) -> float:
-    covered = _covered(source.shape, homography, within)[::2, ::2]
-    if covered.mean() <= LEAST_OVERLAP * (1 if within is None else within.mean()):
-        return np.inf
-    signed = (warped(source, homography)[::2, ::2].astype(np.float32) - target[::2, ::2])[covered]
-    return float(np.minimum(abs(signed - np.median(signed[::7])), OUTLIER_LEVELS).mean())
-
-
-def _mirrored(image: Grey, within: Region) -> Grey:
-    """Returns an image that has the same textures but shows other scenery. A region's pixels stay within it."""
-    if within is None:
-        return np.asarray(cv2.flip(image, 1))
-    mirrored = image.copy()
-    mirrored[within] = image[:, ::-1][within[:, ::-1]]
-    return mirrored
-
-
-def _covered(shape: Sequence[int], homography: Homography, within: Region = None) -> Bool[np.ndarray, "h w"]:
-    """Marks the pixels that both a frame and its warped copy show."""
-    shown = np.ones(shape, np.uint8) if within is None else within.view(np.uint8)
-    moved = cv2.warpPerspective(shown, homography, shown.shape[::-1], flags=cv2.INTER_NEAREST)
-    return np.asarray((moved > 0) & (shown > 0))
-
-
-def _grey(picture: Picture) -> Grey:
-    return np.asarray(cv2.cvtColor(picture, cv2.COLOR_RGB2GRAY))
 
 
 def _quantile(values: np.ndarray, is_seen: np.ndarray, share: float) -> np.ndarray:
     """Returns a quantile of the `is_seen` values along the first axis; NumPy's `nanquantile` is far slower."""
-    ordered = _sorted(np.where(is_seen, values, np.int16(2**14)))
+    ordered = _sort_in_place(np.where(is_seen, values, ABOVE_ALL_LEVELS))
     rank = np.rint(share * (is_seen.sum(0) - 1)).clip(0).astype(np.intp)
     return np.asarray(np.take_along_axis(ordered, rank[None], 0)[0])
 
 
-def _sorted(values: np.ndarray) -> np.ndarray:
+def _sort_in_place(values: np.ndarray) -> np.ndarray:
     """Sorts a few large maps in place along the first axis, by swapping neighbours; `np.sort` is far slower at that."""
     for turn in range(len(values)):
-        for first, second in zip(values[turn % 2 :: 2], values[turn % 2 + 1 :: 2], strict=False):
-            first[:], second[:] = np.minimum(first, second), np.maximum(first, second)
+        start = turn % 2  # even and odd pairs take turns
+        for lower, upper in zip(values[start::2], values[start + 1 :: 2], strict=False):
+            minimum = np.minimum(lower, upper)
+            upper[:] = np.maximum(lower, upper)
+            lower[:] = minimum
     return values
