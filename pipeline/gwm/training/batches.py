@@ -1,5 +1,6 @@
 """Builds training batches: draws frames in a deterministic order, reads or looks them up, and stacks them."""
 
+import math
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence, Set
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -38,6 +39,7 @@ from gwm_model.networks.segmenter import Segmenter
 READERS = 16
 """Minimum number of threads that prefetch frames, and so of concurrent requests to a bucket."""
 SHAPES_COMPARED = 15
+"""The input size follows the median aspect ratio of this many frames."""
 
 T = TypeVar("T")
 
@@ -91,9 +93,7 @@ class BatchLoader:
         self.segmenter = segmenter
         self.cache = cache
         self.device = next(segmenter.parameters()).device
-        self.input_size = (
-            segmenter.input_size() if segmenter.residual_head is None else self._usual_input_size()
-        )
+        self.input_size = self._choose_input_size()
         self.mask_size = output_size(segmenter, self.input_size)
         self.backbone_pass = BackbonePass(segmenter, config, self.input_size)
         store = LabelStore(config.output if stores_labels else None, self.mask_size)
@@ -101,35 +101,41 @@ class BatchLoader:
         self._cues: dict[int, Cues] = {}
         """The labeller's input cues of frames that were prefetched for a GPU, by frame id."""
         self._reading: dict[int, Future[Frame]] = {}
-        self._roi = {each.url: RegionsOfInterest.of(each) for each in flow.datasets if each.record.has_roi}
+        """The reads of frames that no batch has used yet, by frame id."""
+        self._roi = {
+            dataset.url: RegionsOfInterest.of(dataset) for dataset in flow.datasets if dataset.record.has_roi
+        }
         self.general_probe = segmenter.general_probe()
         self.held_out: Set[int] = frozenset()
         """Ids of validation frames; batches use the preceding frame instead, except in datasets of single frames."""
         self.probe_weights: npt.NDArray[np.float32] | None = None
         """Each video's loss weight for each validation probe; see `VideoSplit.probe_weights`."""
 
-    def _usual_input_size(self) -> tuple[int, int]:
-        """Returns the input size for the frames' median aspect ratio: inference keeps that ratio too."""
-        images = (
-            self.reader.read(id_).image for id_ in anchor_positions(self.flow.num_frames, SHAPES_COMPARED)
-        )
-        sizes = [
-            self.segmenter.inputs().for_image(*find_content(each).crop(each).shape[:2]) for each in images
-        ]
+    def _choose_input_size(self) -> tuple[int, int]:
+        """Returns the input size. For the default head it has the frames' median aspect ratio, as in inference."""
+        if self.segmenter.residual_head is None:
+            return self.segmenter.input_size()
+        sizes = []
+        for frame_id in anchor_positions(self.flow.num_frames, SHAPES_COMPARED):
+            image = self.reader.read(frame_id).image
+            height_px, width_px = find_content(image).crop(image).shape[:2]
+            sizes.append(self.segmenter.inputs().for_image(height_px, width_px))
         return sorted(sizes)[len(sizes) // 2]
 
     def batches(self, batch_size: int, first_step: int, share: Share) -> Iterator[TrainBatch]:
         """Yields batches endlessly from `first_step`; rank r of w takes frames r, r + w, ... of each global batch."""
         readers = ThreadPoolExecutor(num_readers(), thread_name_prefix="reader")
         try:
-            drawn = self.frame_ids(batch_size, first_step)
-            begun = ((ids, self.begin_reading(share.part(ids), readers)) for ids in drawn)
-            batches_ahead = -(-num_readers() * share.world_size // batch_size)
-            made = (
-                self.batch(ids, step, share, frames)
-                for step, (ids, frames) in enumerate(drawn_ahead(begun, batches_ahead), first_step)
+            batch_ids = self.frame_ids(batch_size, first_step)
+            reads = ((ids, self.begin_reading(share.part(ids), readers)) for ids in batch_ids)
+            num_batches_ahead = math.ceil(num_readers() * share.world_size / batch_size)
+            numbered_reads = enumerate(drawn_ahead(reads, num_batches_ahead), first_step)
+            batches: Iterator[TrainBatch] = (
+                self.batch(ids, step, share, frames) for step, (ids, frames) in numbered_reads
             )
-            for batch in made if self.device.type == "cpu" else made_ahead(made):
+            if self.device.type != "cpu":
+                batches = made_ahead(batches)
+            for batch in batches:
                 yield batch.to(self.device)
         finally:
             readers.shutdown(wait=False, cancel_futures=True)
@@ -141,25 +147,39 @@ class BatchLoader:
         drawn = self.flow.batches(self.config.seed, batch_size, first_step, by_video=by_video)
         if self.flow.is_sampled:
             return drawn
-        return ([id_ - (id_ in self.held_out) for id_ in ids] for ids in drawn)
+        return map(self._replace_held_out, drawn)
+
+    def _replace_held_out(self, ids: Sequence[int]) -> list[int]:
+        """Returns the frame ids with each validation frame replaced by the frame before it."""
+        return [frame_id - 1 if frame_id in self.held_out else frame_id for frame_id in ids]
 
     def videos_of(self, ids: Sequence[int]) -> npt.NDArray[np.int32]:
         """Returns the index of the video to which each frame belongs."""
-        return self.flow.index.videos[[*map(self.reader.shard_of, ids)]]
+        shards = [self.reader.shard_of(frame_id) for frame_id in ids]
+        return self.flow.index.videos[shards]
 
     def begin_reading(self, ids: Sequence[int], readers: ThreadPoolExecutor) -> Frames:
         """Starts reading the frames that are not cached; returns their futures by frame id."""
         frames = {}
-        for id_ in (id_ for id_ in dict.fromkeys(ids) if not self.cache.holds(id_)):
-            frames[id_] = self._reading[id_] = self._reading.get(id_) or readers.submit(self._read, id_)
+        for frame_id in dict.fromkeys(ids):
+            if self.cache.holds(frame_id):
+                continue
+            future = self._reading.get(frame_id)
+            if future is None:
+                future = readers.submit(self._prefetch, frame_id)
+            self._reading[frame_id] = future
+            frames[frame_id] = future
         return frames
 
-    def _read(self, frame_id: int) -> Frame:
+    def _prefetch(self, frame_id: int) -> Frame:
         """Reads a frame and any stored label. If it has none, computes the labeller's input ahead for a GPU."""
-        frame, labels = self.reader.read(frame_id), self.pseudo_labels
-        lacks_label = self._gets_label(frame, frame_id) and labels.store.get(frame_id) is None
-        if lacks_label and self.device.type != "cpu":
-            self._cues[frame_id] = labels.cues(frame_id, *without_bars(frame, self.config))
+        frame = self.reader.read(frame_id)
+        if not self._may_need_label(frame, frame_id):
+            return frame
+        stored_label = self.pseudo_labels.store.get(frame_id)  # the store keeps it in memory for the batch
+        if stored_label is None and self.device.type != "cpu":
+            picture, flows = without_bars(frame, self.config)
+            self._cues[frame_id] = self.pseudo_labels.cues(frame_id, picture, flows)
         return frame
 
     def batch(
@@ -167,54 +187,69 @@ class BatchLoader:
     ) -> TrainBatch:
         """Returns one rank's part of the batch of `step`, on the CPU; reads any frame not prefetched in `frames`."""
         rank_ids = share.part(ids)
-        missing = [id_ for id_ in dict.fromkeys(rank_ids) if not self.cache.holds(id_)]
-        ready = dict(zip(missing, self.uncached(missing, frames), strict=True)) if missing else {}
-        samples = [self.cache.get(id_, ready.__getitem__) for id_ in rank_ids]
-        for id_ in rank_ids:
-            self._reading.pop(id_, None)
-            self._cues.pop(id_, None)
-        flow = [
-            self.shown_flow(each, step, place)
-            for each, place in zip(samples, share.part(range(len(ids))), strict=True)
-        ]
-        features = [np.stack(maps) for maps in zip(*(each.features for each in samples), strict=True)]
-        weights = self.probe_weights
+        samples = self._load_samples(rank_ids, frames)
+        self._forget_prefetched(rank_ids)
+
+        slots = share.part(range(len(ids)))
+        flows = [self.shown_flow(sample, step, slot) for sample, slot in zip(samples, slots, strict=True)]
+        features_by_layer = zip(*(sample.features for sample in samples), strict=True)
+        probe_weights = None
+        if self.probe_weights is not None:
+            probe_weights = torch.from_numpy(self.probe_weights[self.videos_of(rank_ids)])
         return TrainBatch(
-            images=torch.from_numpy(np.stack([each.image for each in samples])),
-            features=[torch.from_numpy(maps) for maps in features],
-            flow=torch.from_numpy(np.stack(flow)),
+            images=_stack([sample.image for sample in samples]),
+            features=[_stack(maps) for maps in features_by_layer],
+            flow=_stack(flows),
             progress=step / self.config.num_steps,
-            pseudo_labels=torch.from_numpy(np.stack([each.pseudo_label for each in samples])),
-            probe_weights=None if weights is None else torch.from_numpy(weights[self.videos_of(rank_ids)]),
+            pseudo_labels=_stack([sample.pseudo_label for sample in samples]),
+            probe_weights=probe_weights,
         )
+
+    def _load_samples(self, ids: Sequence[int], frames: Frames) -> list[CachedFrame]:
+        """Returns the samples of some frames through the cache; those that it lacks are computed together."""
+        missing = [frame_id for frame_id in dict.fromkeys(ids) if not self.cache.holds(frame_id)]
+        computed: dict[int, CachedFrame] = {}
+        if missing:
+            computed = dict(zip(missing, self.compute_samples(missing, frames), strict=True))
+        return [self.cache.get(frame_id, make=computed.__getitem__) for frame_id in ids]
+
+    def _forget_prefetched(self, ids: Sequence[int]) -> None:
+        for frame_id in ids:
+            self._reading.pop(frame_id, None)
+            self._cues.pop(frame_id, None)
 
     def shown_flow(
         self, sample: CachedFrame, step: int, place: int
     ) -> np.ndarray[tuple[int, ...], np.dtype[np.float16]]:
-        """Returns a frame's training flows [G, 2, H, W]; a missing gap repeats another, as zeros give no signal."""
-        existing = np.flatnonzero(sample.has_flow)
-        if not len(existing):
-            existing = np.zeros(1, np.int64)
-        if self.config.sampling.gaps == "first_of_pair":  # drawn by (seed, step, place)
-            generator = np.random.default_rng([self.config.seed, step, place])
-            return sample.flow[[generator.choice(existing, min(2, len(existing)), replace=False).min()]]
-        return sample.flow[np.resize(existing, len(sample.flow))]
+        """Returns the flows [G, 2, H, W] on which a frame is trained, at index `place` of a step's global batch.
 
-    def uncached(self, ids: Sequence[int], frames: Frames = NO_FRAMES) -> list[CachedFrame]:
+        A missing gap repeats another, as zeros give no signal. `first_of_pair` draws two gaps, and takes the first.
+        """
+        gaps = np.flatnonzero(sample.has_flow)
+        if not len(gaps):
+            gaps = np.zeros(1, np.int64)
+        if self.config.sampling.gaps == "first_of_pair":
+            generator = np.random.default_rng([self.config.seed, step, place])
+            pair = generator.choice(gaps, min(2, len(gaps)), replace=False)
+            return sample.flow[[pair.min()]]
+        repeated_gaps = np.resize(gaps, len(sample.flow))
+        return sample.flow[repeated_gaps]
+
+    def compute_samples(self, ids: Sequence[int], frames: Frames = NO_FRAMES) -> list[CachedFrame]:
         """Reads frames and computes their features, resized flow and pseudo-labels: batched on a GPU, threaded on CPUs.
 
         On CPUs, the labeller thus uses all cores too, and results do not depend on how frames are batched, which
         differs in a resumed run.
         """
 
-        def read(id_: int) -> Frame:
-            begun = frames.get(id_) or self._reading.get(id_)
-            return begun.result() if begun else self._read(id_)
+        def read(frame_id: int) -> Frame:
+            future = frames.get(frame_id) or self._reading.get(frame_id)
+            return future.result() if future else self._prefetch(frame_id)
 
         if self.device.type != "cpu":
             return self.samples([*in_order(read, ids, num_readers())], ids)
         with one_thread_each(self.device) as on_cores:
-            return [*on_cores(lambda id_: self.sample(read(id_), id_), ids)]
+            return [*on_cores(lambda frame_id: self.sample(read(frame_id), frame_id), ids)]
 
     def sample(self, frame: Frame, frame_id: int | None = None) -> CachedFrame:
         """Turns one frame into a training sample: its resized image and flow, backbone features and pseudo-label."""
@@ -223,41 +258,58 @@ class BatchLoader:
     @torch.no_grad()
     def samples(self, frames: Sequence[Frame], ids: Sequence[int | None]) -> list[CachedFrame]:
         """Crops letterboxing, resizes frames and computes their features; frames with an id get a pseudo-label."""
-        contents = [_content(each, self.config) for each in frames]
+        contents = [_content_to_keep(frame, self.config) for frame in frames]
         pictures = [content.crop(frame.image) for content, frame in zip(contents, frames, strict=True)]
         images, maps = self.backbone_pass(pictures)
         # Contiguous as in the cache: from another layout a convolution computes other last bits.
-        features = [each.half().cpu().contiguous().numpy() for each in maps]
+        features = [layer.half().cpu().contiguous().numpy() for layer in maps]
         pixels = images.byte().cpu().numpy()
-        samples, is_residual = [], self.segmenter.residual_head is not None
-        for place, (frame, frame_id) in enumerate(zip(frames, ids, strict=True)):
-            stored = torch.from_numpy(contents[place].crop_maps(frame.flow))
-            flow = flow_for_loss(stored, self.mask_size, self.config.objective)
-            label = np.full(self.mask_size, NO_LABEL, np.int8)
-            if (
-                frame_id is not None
-                and self._gets_label(frame, frame_id)
-                and self._is_label_used(flow[torch.tensor(frame.has_flow)])
-            ):
-                prior = prior_of(
-                    self.general_probe, [each[place : place + 1] for each in maps], self.mask_size
-                )
-                label, is_overlay = self.pseudo_labels.label(
-                    frame_id, pictures[place], stored.numpy()[frame.has_flow], prior, self._cues.get(frame_id)
-                )
-                if is_residual and flow.shape[2:] == is_overlay.shape:
-                    flow = torch.from_numpy(
-                        np.stack([without_overlays(each, is_overlay) for each in flow.numpy()])
-                    )
-            if frame_id is not None and (inside := self.watched(frame_id, frame)) is not None:
-                label[(cv2.resize(inside, label.shape[::-1]) < 0.5) & (label != NO_LABEL)] = 0
-                outside = cv2.resize(inside, (flow.shape[3], flow.shape[2])) < 0.5
-                flow = torch.from_numpy(np.stack([without_overlays(each, outside) for each in flow.numpy()]))
-            frame_features = [maps[place] for maps in features]
-            samples.append(
-                CachedFrame(pixels[place], frame_features, flow.half().numpy(), frame.has_flow, label)
+
+        samples = []
+        for row, (frame, frame_id) in enumerate(zip(frames, ids, strict=True)):
+            stored_flow = contents[row].crop_maps(frame.flow)
+            flow, label = self._flow_and_label(
+                frame, frame_id, pictures[row], stored_flow, maps_of_frame(maps, row)
             )
-        return [*map(self.reduced, samples)]
+            roi = None if frame_id is None else self.watched(frame_id, frame)
+            if roi is not None:
+                flow, label = _restrict_to_roi(flow, label, roi)
+            sample = CachedFrame(
+                image=pixels[row],
+                features=[layer[row] for layer in features],
+                flow=flow.half().numpy(),
+                has_flow=frame.has_flow,
+                pseudo_label=label,
+            )
+            samples.append(sample)
+        return [self.reduced(sample) for sample in samples]
+
+    def _flow_and_label(
+        self,
+        frame: Frame,
+        frame_id: int | None,
+        picture: Image,
+        stored_flow: np.ndarray,
+        maps: Sequence[Tensor],
+    ) -> tuple[Tensor, np.ndarray]:
+        """Returns a frame's flow for the loss, and its pseudo-label, which is all NO_LABEL if nothing would use it.
+
+        `picture` and `stored_flow` are the frame's without letterboxing, and `maps` are its backbone features.
+        """
+        flow = flow_for_loss(torch.from_numpy(stored_flow), self.mask_size, self.config.objective)
+        no_label = np.full(self.mask_size, NO_LABEL, np.int8)
+        if frame_id is None or not self._may_need_label(frame, frame_id):
+            return flow, no_label
+        if not self._is_label_used(flow[torch.tensor(frame.has_flow)]):
+            return flow, no_label
+
+        prior = prior_of(self.general_probe, maps, self.mask_size)
+        label, is_overlay = self.pseudo_labels.label(
+            frame_id, picture, stored_flow[frame.has_flow], prior, self._cues.get(frame_id)
+        )
+        if self.segmenter.residual_head is not None and flow.shape[2:] == is_overlay.shape:
+            flow = _with_camera_flow(flow, where=is_overlay)
+        return flow, label
 
     def reduced(self, sample: CachedFrame) -> CachedFrame:
         """Returns a sample with the principal components of its features, if the head has them and they are fitted."""
@@ -275,10 +327,11 @@ class BatchLoader:
         """Returns a sample's features as a batch of one, on the segmenter's device."""
         return [torch.from_numpy(maps)[None].to(self.device).float() for maps in sample.features]
 
-    def _gets_label(self, frame: Frame, frame_id: int) -> bool:
-        return bool(frame.has_flow.any()) and (
-            self.segmenter.residual_head is not None or frame_id in self.held_out
-        )
+    def _may_need_label(self, frame: Frame, frame_id: int) -> bool:
+        """Whether a frame has flow, and either trains the default head or is a validation frame."""
+        if not frame.has_flow.any():
+            return False
+        return self.segmenter.residual_head is not None or frame_id in self.held_out
 
     def _is_label_used(self, flow: Float[Tensor, "G 2 H W"]) -> bool:
         """Whether a frame with this flow needs its pseudo-label, for the default head's loss or for validation."""
@@ -290,18 +343,22 @@ class BatchLoader:
         if not self._roi:
             return None
         dataset, video = self.flow.origin(self.reader.shard_of(frame_id))
-        height_px, width_px = frame.image.shape[:2]
-        if (roi := self._roi.get(dataset.url)) is None:
+        roi = self._roi.get(dataset.url)
+        if roi is None:
             return None
-        inside = roi.watched(video, self.reader.source_size(frame_id), (height_px, width_px))
-        return None if inside is None else _content(frame, self.config).crop_maps(inside.astype(np.float32))
+        height_px, width_px = frame.image.shape[:2]
+        is_inside = roi.watched(video, self.reader.source_size(frame_id), (height_px, width_px))
+        if is_inside is None:
+            return None
+        return _content_to_keep(frame, self.config).crop_maps(is_inside.astype(np.float32))
 
 
 class BackbonePass:
     """Resizes frames to one input size, and passes them through the backbone if that is frozen."""
 
     def __init__(self, segmenter: Segmenter, config: TrainConfig, input_size: tuple[int, int]) -> None:
-        self.segmenter, self.input_size = segmenter, input_size
+        self.segmenter = segmenter
+        self.input_size = input_size
         self.device = next(segmenter.parameters()).device
         self.precision: InferencePrecision = config.precision
         if config.int8_features:
@@ -310,7 +367,8 @@ class BackbonePass:
     @torch.no_grad()
     def __call__(self, pictures: Sequence[Image]) -> tuple[Tensor, list[Tensor]]:
         """Returns the resized images [N, 3, h, w], rounded to 0..255, and a frozen backbone's feature maps."""
-        images, backbone = torch.cat([*map(self._resized, pictures)]), self.segmenter.backbone
+        images = torch.cat([self._resized(picture) for picture in pictures])
+        backbone = self.segmenter.backbone
         with autocast(self.device, self.precision):
             maps = self.segmenter.features(images / 255.0) if backbone and backbone.config.frozen else []
         return images, maps
@@ -322,12 +380,38 @@ class BackbonePass:
 
 def without_bars(frame: Frame, config: TrainConfig) -> tuple[Image, np.ndarray]:
     """Returns a frame's image and its available flows with letterboxing cropped, as input for the labeller."""
-    content = _content(frame, config)
+    content = _content_to_keep(frame, config)
     return content.crop(frame.image), content.crop_maps(frame.flow)[frame.has_flow]
 
 
-def _content(frame: Frame, config: TrainConfig) -> Content:
+def _content_to_keep(frame: Frame, config: TrainConfig) -> Content:
+    """Returns the part of a frame inside any letterboxing; the published objective keeps the whole frame."""
     return WHOLE if config.objective.is_published else find_content(frame.image)
+
+
+def maps_of_frame(maps: Sequence[Tensor], row: int) -> list[Tensor]:
+    """Returns one frame's part of a batch's feature maps, as a batch of one."""
+    return [layer[row : row + 1] for layer in maps]
+
+
+def _stack(arrays: Sequence[np.ndarray]) -> Tensor:
+    return torch.from_numpy(np.stack(arrays))
+
+
+def _with_camera_flow(flow: Float[Tensor, "G 2 H W"], where: np.ndarray) -> Float[Tensor, "G 2 H W"]:
+    """Replaces the flow of some pixels by the camera's, so that they train as background."""
+    return _stack([without_overlays(gap_flow, where) for gap_flow in flow.numpy()])
+
+
+def _restrict_to_roi(flow: Tensor, label: np.ndarray, roi: np.ndarray) -> tuple[Tensor, np.ndarray]:
+    """Returns a frame's flow and pseudo-label with only background outside the region of interest."""
+
+    def is_outside(height: int, width: int) -> np.ndarray:
+        return np.asarray(cv2.resize(roi, (width, height)) < 0.5)
+
+    label = label.copy()
+    label[is_outside(*label.shape) & (label != NO_LABEL)] = 0
+    return _with_camera_flow(flow, where=is_outside(*flow.shape[2:])), label
 
 
 def drawn_ahead(items: Iterator[T], num_ahead: int) -> Iterator[T]:
@@ -355,7 +439,9 @@ def flow_for_loss(
     size = mask_size
     if objective.height_px and objective.width_px:
         size = objective.height_px, objective.width_px
-        flow = flow * torch.tensor([size[1] / flow.shape[3], size[0] / flow.shape[2]]).view(2, 1, 1)
+        scale_x = objective.width_px / flow.shape[3]
+        scale_y = objective.height_px / flow.shape[2]
+        flow = flow * torch.tensor([scale_x, scale_y]).view(2, 1, 1)
     if objective.flow_resize == "nearest":
         return F.interpolate(flow, size=size, mode="nearest")
     if objective.flow_resize == "centre":
@@ -367,7 +453,6 @@ def flow_for_loss(
 def output_size(segmenter: Segmenter, input_size: tuple[int, int] | None = None) -> tuple[int, int]:
     """Returns the height and width of the segmenter's logits."""
     device = next(segmenter.parameters()).device
-    logits, _ = segmenter.forward_resized(
-        torch.zeros(1, 3, *(input_size or segmenter.input_size()), device=device)
-    )
+    height_px, width_px = input_size or segmenter.input_size()
+    logits, _ = segmenter.forward_resized(torch.zeros(1, 3, height_px, width_px, device=device))
     return logits.shape[2], logits.shape[3]

@@ -2,13 +2,14 @@
 
 import math
 from collections.abc import Callable
+from typing import NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from gwm.training.batches import BatchLoader, Share
+from gwm.training.batches import BatchLoader, Share, maps_of_frame
 from gwm.training.ranks import summed
 from gwm.training.split import VideoSplit
 from gwm_model.images import anchor_positions
@@ -24,6 +25,8 @@ GATE_PATCHES = 128
 ONE_FRAME_IN = 16
 """A large training samples every n-th frame, so that rare objects get prototypes; each then gives less scenery."""
 MAX_GATE_FRAMES = 4096
+MIN_PATCH_SHARE = 0.25
+"""However many frames are sampled, each gives this share of GATE_PATCHES and SCENERY_PATCHES."""
 OBJECT_PATCHES = 16
 """The most object patches that are sampled per frame."""
 OBJECT_LABEL = 0.5
@@ -32,6 +35,19 @@ SCENERY_PATCHES = 48
 """The most background patches that are sampled per frame."""
 SCENERY_LABEL = 0.05
 """The pseudo-label below which a patch counts as background."""
+
+
+class _GateSamples(NamedTuple):
+    """The features to which the gates are fitted, with one row for each frame. Patches are unit vectors."""
+
+    scenes: Tensor
+    """Patches from anywhere in the frame [frames, patches, channels]."""
+    objects: Tensor
+    """Patches of objects, padded with zeros."""
+    scenery: Tensor
+    """Patches of background, padded with zeros."""
+    means: Tensor
+    """Each frame's mean feature, with the channels of all layers [frames, channels]."""
 
 
 def gate_frames(loader: BatchLoader) -> list[int]:
@@ -50,52 +66,61 @@ def fit_gates(
     report: Callable[[int, int], None],
 ) -> None:
     """Fits the head's k-means centres of training scenes and objects to sample frames; all ranks get the same."""
-    config, flow = loader.config, loader.flow
     ids = gate_frames(loader)
-    thinned = max(0.25, min(1.0, GATE_FRAMES / len(ids)))
-    scenes, objects, scenery, means = (
-        torch.zeros(len(ids), *shape, device=loader.device)
-        for shape in (
-            (round(thinned * GATE_PATCHES), head.channels[-1]),
-            (OBJECT_PATCHES, head.channels[-1]),
-            (round(thinned * SCENERY_PATCHES), head.channels[-1]),
-            (sum(head.channels),),
-        )
-    )
-    places = share.part(range(len(ids)))
-    num_batches = math.ceil(len(places) / max(1, config.batch_size // share.world_size))
+    samples = _zero_samples(head, len(ids), loader.device)
+    rank_rows = share.part(range(len(ids)))
+    rank_batch_size = max(1, loader.config.batch_size // share.world_size)
+    num_batches = math.ceil(len(rank_rows) / rank_batch_size)
     for number in range(num_batches):
         report(number * len(ids) // num_batches, len(ids))
-        some = places[number::num_batches]  # far apart, or several cores would compute one clip's background
-        batch = loader.batch([ids[place] for place in some])
-        for row, place in enumerate(some):
-            maps, generator = [each[row : row + 1] for each in batch.features], np.random.default_rng(place)
-            (patches,) = unit_patches(maps[-1])
-            scenes[place] = patches[generator.choice(len(patches), scenes.shape[1])].to(loader.device)
-            means[place] = joined(maps).float().mean((0, 2, 3)).to(loader.device)
-            if batch.pseudo_labels is not None:
-                covered = _covered(batch.pseudo_labels[row], maps[-1])
-                for sample, is_eligible in (
-                    (objects, covered > OBJECT_LABEL),
-                    (scenery, covered < SCENERY_LABEL),
-                ):
-                    chosen = generator.permutation(np.flatnonzero(is_eligible))[: sample.shape[1]]
-                    sample[place, : len(chosen)] = patches[chosen].to(loader.device)
-    for tensor in (scenes, objects, scenery, means):
+        # A batch's frames are far apart, or several cores would compute one clip's background.
+        rows = rank_rows[number::num_batches]
+        batch = loader.batch([ids[row] for row in rows])
+        for index, row in enumerate(rows):
+            label = None if batch.pseudo_labels is None else batch.pseudo_labels[index]
+            _fill_row(samples, row, maps_of_frame(batch.features, index), label)
+    # The rows of other ranks are still zero, so the sum gives every rank all rows.
+    for tensor in samples:
         summed(tensor, share)
-    head.gate.learn(scenes, may_widen=head.probe is None)
-    _fit_object_gates(
-        head,
-        (objects, scenery),
-        means,
-        loader.videos_of(ids),
-        flow.num_recordings(),
-        split,
-    )
+
+    head.gate.learn(samples.scenes, may_widen=head.probe is None)
+    _fit_object_gates(head, samples, loader.videos_of(ids), loader.flow.num_recordings(), split)
     report(len(ids), len(ids))
 
 
-def _covered(label: Tensor, features: Tensor) -> np.ndarray:
+def _zero_samples(head: ResidualHead, num_frames: int, device: torch.device) -> _GateSamples:
+    """Allocates the samples of some frames. Beyond GATE_FRAMES, each has fewer patches of scenes and scenery."""
+    patch_share = max(MIN_PATCH_SHARE, min(1.0, GATE_FRAMES / num_frames))
+    channels = head.channels[-1]
+    return _GateSamples(
+        scenes=torch.zeros(num_frames, round(patch_share * GATE_PATCHES), channels, device=device),
+        objects=torch.zeros(num_frames, OBJECT_PATCHES, channels, device=device),
+        scenery=torch.zeros(num_frames, round(patch_share * SCENERY_PATCHES), channels, device=device),
+        means=torch.zeros(num_frames, sum(head.channels), device=device),
+    )
+
+
+def _fill_row(samples: _GateSamples, row: int, maps: list[Tensor], label: Tensor | None) -> None:
+    """Fills a row of the samples with a frame's mean feature and random patches, which are seeded by the row."""
+    device = samples.scenes.device
+    generator = np.random.default_rng(row)
+    (patches,) = unit_patches(maps[-1])
+    scene_patches = patches[generator.choice(len(patches), samples.scenes.shape[1])]
+    samples.scenes[row] = scene_patches.to(device)
+    samples.means[row] = joined(maps).float().mean((0, 2, 3)).to(device)
+    if label is None:
+        return
+
+    def draw_into(destination: Tensor, is_eligible: np.ndarray) -> None:
+        chosen = generator.permutation(np.flatnonzero(is_eligible))[: len(destination)]
+        destination[: len(chosen)] = patches[chosen].to(device)
+
+    coverage = _patch_coverage(label, maps[-1])
+    draw_into(samples.objects[row], coverage > OBJECT_LABEL)
+    draw_into(samples.scenery[row], coverage < SCENERY_LABEL)
+
+
+def _patch_coverage(label: Tensor, features: Tensor) -> np.ndarray:
     """Returns the fraction of each patch that a pseudo-label covers; NaN where the frame has no label."""
     shares = torch.where(label == NO_LABEL, torch.nan, label.float() / SURE)
     return F.adaptive_avg_pool2d(shares[None], (features.shape[2], features.shape[3])).numpy()
@@ -103,34 +128,40 @@ def _covered(label: Tensor, features: Tensor) -> np.ndarray:
 
 def _fit_object_gates(
     head: ResidualHead,
-    samples: tuple[Tensor, Tensor],
-    means: Tensor,
+    samples: _GateSamples,
     videos: np.ndarray,
     num_videos: int,
     split: VideoSplit | None,
 ) -> None:
-    """Fits each linear probe's k-means centres to `samples`: zero-padded object and background patch features.
+    """Fits each linear probe's k-means centres to object and background patches. `videos` has each frame's video.
 
-    Each probe is centred on the `means` of its own frames. If the centre included the videos that it is validated on,
+    Each probe is centred on the mean of its own frames. If the centre included the videos that it is validated on,
     these would lie opposite to its own, and it would raise their logits by as much as it lowers those of its scenery.
     """
     if head.probe is None:
         return
     is_new = not head.probe.weight.any()  # the weights of an initial model rest on its own centre
     if is_new:
-        head.probe.centre.copy_(means.mean(0))
+        head.probe.centre.copy_(samples.means.mean(0))
+    head.probe.learn_prototypes(0, _unpadded(samples.objects), _unpadded(samples.scenery), num_videos)
 
-    def patches_of(frames: np.ndarray) -> tuple[Tensor, Tensor]:
-        objects, scenery = (each[torch.from_numpy(frames).to(each.device)] for each in samples)
-        return objects[objects.any(2)], scenery[scenery.any(2)]
+    probes = head.validation_probes
+    if probes is None or split is None:
+        return
+    probes.centre.copy_(head.probe.centre)
+    for number, video_weights in enumerate(split.probe_weights.T):
+        trains_on_frame = video_weights[videos] > 0
+        rows = torch.from_numpy(trains_on_frame).to(samples.means.device)
+        if is_new and trains_on_frame.any():
+            probes.centre[number] = samples.means[rows].mean(0)
+        probes.learn_prototypes(
+            number,
+            _unpadded(samples.objects[rows]),
+            _unpadded(samples.scenery[rows]),
+            split.probe_videos[number],
+        )
 
-    head.probe.learn_prototypes(0, *patches_of(np.ones(len(videos), bool)), num_videos)
-    if head.validation_probes is not None and split is not None:
-        head.validation_probes.centre.copy_(head.probe.centre)
-        for number, is_seen in enumerate(split.probe_weights.T > 0):
-            if is_new and is_seen[videos].any():
-                seen_means = means[torch.from_numpy(is_seen[videos]).to(means.device)]
-                head.validation_probes.centre[number] = seen_means.mean(0)
-            head.validation_probes.learn_prototypes(
-                number, *patches_of(is_seen[videos]), split.probe_videos[number]
-            )
+
+def _unpadded(patches: Tensor) -> Tensor:
+    """Flattens patches [frames, patches, channels] to [N, channels], without the zeros that pad them."""
+    return patches[patches.any(2)]

@@ -4,11 +4,10 @@ This tells a large gain from a small one, but does not estimate J: pseudo-labels
 """
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from statistics import mean
-from typing import cast
+from typing import NamedTuple, cast
 
 import numpy as np
 import torch
@@ -20,8 +19,8 @@ from gwm.formats.flow_reader import FlowDataset
 from gwm.media.pictures import covered_shares, encode_jpeg, overlay
 from gwm.training.batches import BatchLoader
 from gwm.training.sample_cache import SampleCache
-from gwm.training.split import SHARES, VideoSplit
-from gwm.training.validation import BATCH_FRAMES, object_masks, regions_of
+from gwm.training.split import NO_FOLD, VideoSplit
+from gwm.training.validation import BATCH_FRAMES, evaluation_mode, object_masks, regions_of
 from gwm_model.cores import in_lists
 from gwm_model.images import anchor_positions
 from gwm_model.learning.motion_agreement import LEAST_AREA
@@ -37,7 +36,7 @@ MAX_FRAMES = 128
 
 
 @dataclass(frozen=True, slots=True)
-class _Compared:
+class _ComparedFrame:
     """One validation frame with its pseudo-label, and the masks that the built-in and the trained model predict."""
 
     frame_id: int
@@ -46,9 +45,22 @@ class _Compared:
     label: Tensor
     builtin: Tensor
     trained: Tensor
-    by_share: list[Tensor]
-    """The masks of the validation probes, in the order of SHARES."""
+    probe_masks: list[Tensor]
+    """The masks of the validation probes, in the order of `split.SHARES`."""
     object_score: float | None
+
+    def label_iou(self, mask: Tensor) -> float:
+        """Returns the IoU of a mask with this frame's pseudo-label."""
+        return iou(mask, self.label, both_empty=0)
+
+
+class _ProbePredictions(NamedTuple):
+    """What the validation probes that were not trained on a batch's videos predict for it."""
+
+    masks: Tensor
+    """The masks [frames, probes, h, w], with the probes in the order of `split.SHARES`."""
+    object_scores: Sequence[float | None]
+    """Each frame's object score, by the probe with the most training videos."""
 
 
 def compared_frames(loader: BatchLoader) -> list[int]:
@@ -62,104 +74,138 @@ class HeldOutVideos:
 
     def __init__(self, loader: BatchLoader, flow: FlowDataset, split: VideoSplit) -> None:
         """Sets up reading of validation frames; `loader` is the training's, and `flow` includes held-out videos."""
-        self._split, self.loader = split, loader
-        self._latest: list[_Compared] = []
+        self._split = split
+        self.loader = loader
+        self._latest: list[_ComparedFrame] = []
         self._similarities: dict[int, tuple[Tensor, Tensor]] = {}
         """The validation probes' `similarities` of each batch, by its first frame; they cost more than all else."""
         if split.holds_out:
             no_cache = SampleCache(loader.cache.file, max_bytes=0)
-            self.loader = BatchLoader(
-                flow.of_videos(split.fold >= 0), loader.segmenter, no_cache, loader.config
-            )
+            held_out_flow = flow.of_videos(split.fold != NO_FOLD)
+            self.loader = BatchLoader(held_out_flow, loader.segmenter, no_cache, loader.config)
 
     @cached_property
     def _batches(self) -> list[tuple[list[int], TrainBatch]]:
         """The ids and batches of the validation frames; the frames of a batch are of one fold."""
-        loader, ids = self.loader, np.array(compared_frames(self.loader))
+        ids = compared_frames(self.loader)
         if self._split.holds_out:
-            loader.held_out = frozenset(ids.tolist())  # so they get pseudo-labels with any head
-        folds = self._split.fold[loader.videos_of(ids.tolist())]
-        of_folds = (ids[folds == fold].tolist() for fold in np.unique(folds))
-        return [
-            (part, loader.batch(part)) for of_fold in of_folds for part in in_lists(of_fold, BATCH_FRAMES)
-        ]
+            self.loader.held_out = frozenset(ids)  # so they get pseudo-labels with any head
+        folds = self._split.fold[self.loader.videos_of(ids)]
+        ids_by_batch: list[list[int]] = []
+        for fold in np.unique(folds):
+            fold_ids = np.array(ids)[folds == fold].tolist()
+            ids_by_batch.extend(in_lists(fold_ids, BATCH_FRAMES))
+        return [(batch_ids, self.loader.batch(batch_ids)) for batch_ids in ids_by_batch]
 
     def compare(self) -> HeldOutComparison | None:
         """Compares the current model with the built-in one; returns None if nothing moves in the held-out frames."""
-        frames = self._latest = self._compared()
-        videos = defaultdict[str, list[list[float]]](list)
-        for frame in frames:
-            masks = frame.builtin, frame.trained, *frame.by_share
-            recording = self.loader.flow.recordings.get(frame.video, frame.video)
-            videos[recording].append([iou(mask, frame.label, both_empty=0) for mask in masks])
-        if not videos:
+        frames = self._predict_frames()
+        self._latest = frames
+        if not frames:
             return None
-        means = {name: np.mean(rows, 0).round(4).tolist() for name, rows in sorted(videos.items())}
-        builtin, trained, *by_share = np.mean([*means.values()], 0).round(4).tolist()
-        num_videos = np.reshape(self._split.probe_videos, (-1, len(SHARES))).T.tolist()
+        recording_ious = self._ious_by_recording(frames)
+        builtin, trained, *probe_ious = _column_means([*recording_ious.values()])
+        object_scores = [frame.object_score for frame in frames]
         return HeldOutComparison(
             builtin=builtin,
             trained=trained,
             num_frames=len(frames),
             is_cross_validated=not self._split.holds_out,
-            videos={name: (scores[0], scores[1]) for name, scores in means.items()},
-            by_num_videos=[
-                (round(mean(counts)), value) for counts, value in zip(num_videos, by_share, strict=False)
-            ],
-            min_object_score=suggested_threshold([each.object_score for each in frames], NEW_SCENE_MARGIN),
+            videos={name: (ious[0], ious[1]) for name, ious in recording_ious.items()},
+            # This is empty for a head without probes.
+            by_num_videos=[*zip(self._split.num_videos_by_share(), probe_ious, strict=False)],
+            min_object_score=suggested_threshold(object_scores, NEW_SCENE_MARGIN),
         )
+
+    def _ious_by_recording(self, frames: Sequence[_ComparedFrame]) -> dict[str, list[float]]:
+        """Returns each recording's mean IoUs with the labels: of the built-in model, the trained one and each probe."""
+        frame_ious = defaultdict[str, list[list[float]]](list)
+        for frame in frames:
+            masks = [frame.builtin, frame.trained, *frame.probe_masks]
+            recording = self.loader.flow.recordings.get(frame.video, frame.video)
+            frame_ious[recording].append([frame.label_iou(mask) for mask in masks])
+        return {recording: _column_means(frame_ious[recording]) for recording in sorted(frame_ious)}
 
     def pictures(self, count: int) -> Iterator[HeldOutFrame]:
         """Yields frames of the latest comparison, worst first, with overlays of the pseudo-label and both models."""
-        frames = sorted(self._latest, key=lambda frame: iou(frame.trained, frame.label, both_empty=0))
-        for frame in (frames[place] for place in anchor_positions(len(frames), count)):
+        frames = sorted(self._latest, key=lambda frame: frame.label_iou(frame.trained))
+        for position in anchor_positions(len(frames), count):
+            frame = frames[position]
             image = np.ascontiguousarray(frame.image.permute(1, 2, 0))
-            drawn = (
-                encode_jpeg(overlay(image, covered_shares(mask.numpy(), *image.shape[:2])))
-                for mask in (frame.label, frame.builtin, frame.trained)
-            )
-            yield HeldOutFrame(frame.video, self.loader.reader.read_image(frame.frame_id)[1], [*drawn])
+            _, frame_index = self.loader.reader.read_image(frame.frame_id)
+            overlays = [_overlay_jpeg(image, mask) for mask in (frame.label, frame.builtin, frame.trained)]
+            yield HeldOutFrame(frame.video, frame_index, overlays)
 
-    def _compared(self) -> list[_Compared]:
-        batches, segmenter = self._batches, self.loader.segmenter
-        was_training = segmenter.training
-        segmenter.eval()
-        compared = [frame for ids, batch in batches for frame in self._compare_batch(ids, batch)]
-        segmenter.train(was_training)
-        return sorted(compared, key=lambda frame: frame.frame_id)
+    def _predict_frames(self) -> list[_ComparedFrame]:
+        """Returns the masks of all validation frames in which something moves, in the order of their ids."""
+        batches = self._batches
+        frames = []
+        with evaluation_mode(self.loader.segmenter):
+            for ids, batch in batches:
+                frames.extend(self._predict_batch(ids, batch))
+        return sorted(frames, key=lambda frame: frame.frame_id)
 
     @torch.no_grad()
-    def _compare_batch(self, ids: list[int], frames: TrainBatch) -> list[_Compared]:
+    def _predict_batch(self, ids: list[int], cpu_batch: TrainBatch) -> list[_ComparedFrame]:
         """Returns the masks of those frames of a batch in which something moves."""
-        loader, segmenter, batch = self.loader, self.loader.segmenter, frames.to(self.loader.device)
-        head, maps, deepest = segmenter.residual_head, joined(batch.features), batch.features[-1]
-        labels = cast("Tensor", frames.pseudo_labels) > SURE / 2
-        prior = cast("LinearProbe", loader.general_probe).linear(maps)
-        builtin = (F.interpolate(prior, labels.shape[1:], mode="bicubic")[:, 0] > 0).cpu()
-        by_share, scores = builtin[:, None][:, :0], [None] * len(ids)
-        if head is not None and head.validation_probes is not None:
-            probes = head.validation_probes.selected(self._split.probes_of(int(loader.videos_of(ids)[0])))
-            if ids[0] not in self._similarities:
-                self._similarities[ids[0]] = probes.similarities(deepest)
-            similarities = self._similarities[ids[0]]
-            by_share = (enlarged(prior + probes.gated(probes(maps), *similarities)) > 0).cpu()
-            scores = score_of(similarities[0])[:, -1].tolist()
-        if self._split.holds_out:
-            stills = zip(*(torch.split(each, 1) for each in regions_of(segmenter, batch)), strict=True)
-            trained = torch.cat([object_masks(segmenter, *still) for still in stills]).cpu()
-        else:
-            trained = by_share[:, -1]
+        batch = cpu_batch.to(self.loader.device)
+        maps = joined(batch.features)
+        labels = cast("Tensor", cpu_batch.pseudo_labels) > SURE / 2
+        builtin_logits = cast("LinearProbe", self.loader.general_probe).linear(maps)
+        builtin = (F.interpolate(builtin_logits, labels.shape[1:], mode="bicubic")[:, 0] > 0).cpu()
+        probes = self._predict_with_probes(ids, maps, batch.features[-1], builtin_logits)
+        # In cross-validation, the model has seen these videos. The probe with the most other videos stands for it.
+        trained = self._segment_as_stills(batch) if self._split.holds_out else probes.masks[:, -1]
         return [
-            _Compared(
+            _ComparedFrame(
                 frame_id=frame_id,
-                video=loader.flow.sources([frame_id])[0],
-                image=frames.images[row],
+                video=self.loader.flow.sources([frame_id])[0],
+                image=cpu_batch.images[row],
                 label=labels[row],
                 builtin=builtin[row],
                 trained=trained[row],
-                by_share=[*by_share[row]],
-                object_score=scores[row],
+                probe_masks=[*probes.masks[row]],
+                object_score=probes.object_scores[row],
             )
             for row, frame_id in enumerate(ids)
             if labels[row].float().mean() > LEAST_AREA
         ]
+
+    def _predict_with_probes(
+        self, ids: list[int], maps: Tensor, deepest_map: Tensor, builtin_logits: Tensor
+    ) -> _ProbePredictions:
+        """Corrects the built-in model's logits with each validation probe of the batch's fold, if the head has any."""
+        head = self.loader.segmenter.residual_head
+        if head is None or head.validation_probes is None:
+            return _ProbePredictions(masks=torch.empty(len(ids), 0, 0, 0), object_scores=[None] * len(ids))
+        first_video = int(self.loader.videos_of(ids)[0])
+        probes = head.validation_probes.selected(self._split.probes_of(first_video))
+        if ids[0] not in self._similarities:
+            self._similarities[ids[0]] = probes.similarities(deepest_map)
+        object_similarity, scenery_similarity = self._similarities[ids[0]]
+        logits = builtin_logits + probes.gated(probes(maps), object_similarity, scenery_similarity)
+        return _ProbePredictions(
+            masks=(enlarged(logits) > 0).cpu(), object_scores=score_of(object_similarity)[:, -1].tolist()
+        )
+
+    def _segment_as_stills(self, batch: TrainBatch) -> Tensor:
+        """Returns the trained model's masks for a batch, with the regions of each frame merged on their own."""
+        segmenter = self.loader.segmenter
+        regions, features = regions_of(segmenter, batch)
+        masks = [
+            object_masks(segmenter, regions[row : row + 1], features[row : row + 1])
+            for row in range(len(regions))
+        ]
+        return torch.cat(masks).cpu()
+
+
+def _column_means(rows: Sequence[Sequence[float]]) -> list[float]:
+    """Returns the mean of each column, rounded to four decimals."""
+    means: list[float] = np.mean(rows, 0).round(4).tolist()
+    return means
+
+
+def _overlay_jpeg(image: np.ndarray, mask: Tensor) -> bytes:
+    """Returns a JPEG of an image with a mask of any size drawn over it."""
+    coverage = covered_shares(mask.numpy(), *image.shape[:2])
+    return encode_jpeg(overlay(image, coverage))

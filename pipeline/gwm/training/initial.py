@@ -24,20 +24,47 @@ def initial_segmenter(config: TrainConfig, model: Model | None) -> Segmenter:
             torch.manual_seed(config.seed)
             return fresh_segmenter(config.segmenter)
     segmenter = copy.deepcopy(model.segmenter())
-    found, wanted, usual = map(flatten, (segmenter.config, config.segmenter, SegmenterConfig()))
-    given: dict[str, Any] = {
-        key: wanted[key] for key in wanted if wanted[key] not in (found[key], usual[key])
-    }
-    given.pop("backbone.weights", None)
-    if differing := [key for key in given if key not in MAY_DIFFER]:
-        values = "; ".join(f"{key}: there {found[key]}, here {wanted[key]}" for key in differing)
-        raise GwmError(
-            f"initial_model={model.url} is a different network from the one that the options describe ({values}): "
-            "leave these options out."
-        )
-    if not given:
+    changes = _changed_options(config.segmenter, segmenter.config)
+    _check_changes(changes, segmenter.config, model.url)
+    if not changes:
         return segmenter
-    of_backbone = {key.partition(".")[2]: given.pop(key) for key in [*given] if "." in key}
     with as_gwm_error(ValueError, f"initial_model={model.url} does not fit the options under segmenter"):
-        backbone = replace(segmenter.config.backbone, **of_backbone)
-        return reconfigured(segmenter, replace(segmenter.config, **given, backbone=backbone))
+        return reconfigured(segmenter, _with_changes(segmenter.config, changes))
+
+
+def _changed_options(requested: SegmenterConfig, stored: SegmenterConfig) -> dict[str, Any]:
+    """Returns the requested options that differ from both the model's and the defaults, by their dotted names."""
+    stored_options = flatten(stored)
+    defaults = flatten(SegmenterConfig())
+    changes = {
+        key: value
+        for key, value in flatten(requested).items()
+        if value not in (stored_options[key], defaults[key])
+    }
+    changes.pop("backbone.weights", None)  # the model brings its weights
+    return changes
+
+
+def _check_changes(changes: dict[str, Any], stored: SegmenterConfig, model_url: str) -> None:
+    """Raises GwmError if an option is changed on which the model's weights depend."""
+    conflicts = [key for key in changes if key not in MAY_DIFFER]
+    if not conflicts:
+        return
+    stored_options = flatten(stored)
+    values = "; ".join(f"{key}: there {stored_options[key]}, here {changes[key]}" for key in conflicts)
+    raise GwmError(
+        f"initial_model={model_url} is a different network from the one that the options describe ({values}): "
+        "leave these options out."
+    )
+
+
+def _with_changes(config: SegmenterConfig, changes: dict[str, Any]) -> SegmenterConfig:
+    """Returns a config with new values for options of the segmenter and of its backbone."""
+    segmenter_changes = {}
+    backbone_changes = {}
+    for key, value in changes.items():
+        if key.startswith("backbone."):
+            backbone_changes[key.removeprefix("backbone.")] = value
+        else:
+            segmenter_changes[key] = value
+    return replace(config, **segmenter_changes, backbone=replace(config.backbone, **backbone_changes))

@@ -22,6 +22,7 @@ from gwm_model.detector.tiles import FeatureExtractor
 from gwm_model.images import Image, anchor_positions
 
 NUM_COLOURS = 255
+"""The numbers of objects wrap around at this, so that they fit into a byte beside the background's 0."""
 TILE_FRAMES = 12
 """The numbers of tiles are compared on so many frames."""
 
@@ -37,33 +38,35 @@ def calibrate_head(
 
     At least one of the `held_out` frames, which are those of `loader`, must show an object.
     """
-    if head.settings.labels == "components":
-        tiles = default_tiles_for_all_sizes(sizes_of(held_out.frames), extractor.segmenter.inputs())
-        head.settings = head.settings.calibrated(tiles=tiles)
-    tile_scores = _tile_scores(head, extractor, held_out.frames)
-    head.settings = head.settings.calibrated(tiles=best_tiles(head.settings.calibration.tiles, tile_scores))
+    tile_scores = _calibrate_tiles(head, extractor, held_out.frames)
     detections = [detect_in_frame(extractor, frame) for frame in held_out.frames]
     comparisons = [*map(compare_with_frame, detections, held_out.frames)]
     score = ap50(comparisons)
     if score > 0:  # a head that misses all labels would reach their count only with false objects
-        head.settings = head.settings.calibrated(
-            threshold=calibrated_threshold(comparisons, for_new_scenes=True)
-        )
-    threshold = head.settings.calibration.threshold
+        threshold = calibrated_threshold(comparisons, for_new_scenes=True)
+        head.settings = head.settings.calibrated(threshold=threshold)
 
-    output = loader.config.output
+    threshold = head.settings.calibration.threshold
     shown_frames = []
-    num_shown = loader.config.report.num_samples // 2
+    num_shown = loader.config.report.num_samples // 2  # each frame has two pictures
     for number, index in enumerate(_from_worst_to_best(comparisons, num_shown)):
         kept = [found for found in detections[index] if found.confidence >= threshold]
-        urls = picture_urls(output, number)
-        for url, picture in zip(urls, _pictures(held_out.frames[index], kept), strict=True):
-            ownership.write_by_product(output, storage.relative(url, output), picture)
-        frame_id = held_out.frame_ids[index]
-        (video,) = loader.flow.sources([frame_id])
-        _, frame_index, *_ = loader.reader.read_image(frame_id)
-        shown_frames.append((video, frame_index))
+        _write_pictures(loader.config.output, number, _pictures(held_out.frames[index], kept))
+        shown_frames.append(_video_and_index(loader, held_out.frame_ids[index]))
     return replace(record, ap50=round(score, 4), frames=shown_frames, tile_scores=[*tile_scores.items()])
+
+
+def _calibrate_tiles(
+    head: InstanceHead, extractor: FeatureExtractor, frames: Sequence[LabelledImage]
+) -> dict[int, float]:
+    """Gives the head the number of tiles that suits some frames; returns the AP50 of each number that was tried."""
+    if head.settings.labels == "components":  # with SAM's labels, it starts from the tiles of its training
+        tiles = default_tiles_for_all_sizes(sizes_of(frames), extractor.segmenter.inputs())
+        head.settings = head.settings.calibrated(tiles=tiles)
+    scores = _tile_scores(head, extractor, frames)
+    tiles = best_tiles(head.settings.calibration.tiles, scores)
+    head.settings = head.settings.calibrated(tiles=tiles)
+    return scores
 
 
 def _tile_scores(
@@ -90,15 +93,28 @@ def _from_worst_to_best(comparisons: Sequence[ImageComparison], count: int) -> l
     return [ranking[rank] for rank in anchor_positions(len(ranking), count)]
 
 
+def _video_and_index(loader: BatchLoader, frame_id: int) -> tuple[str, int]:
+    """Returns the name of a frame's video, and the frame's index in it."""
+    (video,) = loader.flow.sources([frame_id])
+    _, frame_index = loader.reader.read_image(frame_id)
+    return video, frame_index
+
+
+def _write_pictures(output: str, number: int, pictures: Sequence[bytes]) -> None:
+    """Writes the JPEGs of the report's frame with this number."""
+    for url, picture in zip(picture_urls(output, number), pictures, strict=True):
+        ownership.write_by_product(output, storage.relative(url, output), picture)
+
+
 def _pictures(frame: LabelledImage, detections: Sequence[Instance]) -> tuple[bytes, bytes]:
     """Returns a JPEG of a frame's labels, and one of the head's objects."""
     detected = np.zeros_like(frame.objects)
     for number, found in enumerate(detections, 1):
         detected[found.place][found.mask] = number
-    return _picture(frame.image, frame.objects), _picture(frame.image, detected)
+    return _objects_jpeg(frame.image, frame.objects), _objects_jpeg(frame.image, detected)
 
 
-def _picture(image: Image, objects: np.ndarray) -> bytes:
+def _objects_jpeg(image: Image, objects: np.ndarray) -> bytes:
     """Colours each object of an image, and darkens the ignored pixels."""
     colours = np.where(objects > 0, 1 + objects % NUM_COLOURS, 0).astype(np.uint8)
     picture = overlay_objects(image, colours)

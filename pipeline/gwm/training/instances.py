@@ -12,7 +12,7 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import accumulate, chain, islice
+from itertools import chain, islice
 
 import numpy as np
 import torch
@@ -87,11 +87,15 @@ NO_OBJECTS = (
     f"move apart from each other, and lie wholly inside the frame, or give a few images with boxes ({GUIDE})."
 )
 
+COMPOSITE_STREAM = 2
+"""Part of each composite's seed, which sets it apart from other random draws of the training."""
+
 SamplesBySlot = dict[int, list[HeadSample]]
 """The samples from which each of a rank's slots in the batch is filled."""
 
 
 def _planned_steps(config: TrainConfig) -> int:
+    """Returns the instance head's steps without any further rounds; by default as many as the segmenter's."""
     return config.num_steps if config.instance_steps is None else config.instance_steps
 
 
@@ -124,7 +128,8 @@ class InstanceTraining:
     ) -> None:
         """Chooses the labels, builds the head unless the segmenter has one, and resumes from any checkpoint."""
         self._loader = loader
-        self._config = config = loader.config
+        config = loader.config
+        self._config = config
         self._share = ranks.share
         self._sam = sam
         self._tell = tell
@@ -135,9 +140,10 @@ class InstanceTraining:
         self._extractor = FeatureExtractor(loader.segmenter, precision, default_batch_size(loader.device))
         # An extended training draws other frames, and so must not find these files.
         self._folder = storage.join(config.output, FOLDER, str(config.num_steps))
-        self._labeller = self._labeller_of(loader, ranks.share)
+        self._labeller = self._make_labeller(loader, ranks.share)
         self._held_out_ids = _held_out_frames(loader) if holds_out else []
-        self._record = self._shared_record()
+        self._record = self._read_or_choose_labels()
+        tell({"said": self._record.choice()})
         self._sam_scale = Scale(*self._record.scale) if self._record.scale else None
         """The scale at which the head learns SAM's labels; None if it learns from components."""
         self._frame_sets = self._usable_frame_sets()
@@ -146,7 +152,7 @@ class InstanceTraining:
         self.num_steps = 0
         if self._frame_sets:
             self.num_steps = _planned_steps(config) + self._further_steps()
-            self._begin(ranks)
+            self._set_up_trainer(ranks)
 
     def batches(self) -> Iterator[SamplesBySlot]:
         """Yields the samples of its round for each step that is left."""
@@ -160,20 +166,25 @@ class InstanceTraining:
                 self.write_checkpoint()  # this head prompts SAM, also in a rerun
             samples = self._round_samples(number, stop - start)
             for step in range(self.state.step, stop):
-                self._ending_round = number if self._sam_scale and step == stop - 1 else None
+                is_last_step = step == stop - 1
+                self._ending_round = number if self._sam_scale and is_last_step else None
                 yield samples
                 self._report(number, samples_made=1.0, steps_taken=(step + 1 - start) / (stop - start))
-            samples.clear()
+            samples.clear()  # frees them before the next round's are made
 
     def update(self, samples: SamplesBySlot) -> dict[str, float]:
         """Updates the head once, and at the end of a round its prototypes; returns the loss and the gradient norm."""
         if self._ending_round is not None:
-            channels = self._extractor.backbone.channels[-1]
-            of_this_rank = {slot: object_patches(of_slot, channels) for slot, of_slot in samples.items()}
-            by_slot = gathered(of_this_rank, self._share)
-            patches = torch.cat([by_slot[slot] for slot in sorted(by_slot)])
-            learn_prototypes(self._trainer.head, patches, self._ending_round)
+            self._learn_prototypes(samples, self._ending_round)
         return self._trainer.step(self.state.step, samples)
+
+    def _learn_prototypes(self, samples: SamplesBySlot, round_number: int) -> None:
+        """Fits the head's prototypes to the object patches in all ranks' samples of a round."""
+        channels = self._extractor.backbone.channels[-1]
+        rank_patches = {slot: object_patches(samples[slot], channels) for slot in samples}
+        patches_by_slot = gathered(rank_patches, self._share)
+        patches = torch.cat([patches_by_slot[slot] for slot in sorted(patches_by_slot)])
+        learn_prototypes(self._trainer.head, patches, round_number)
 
     def write_checkpoint(self) -> None:
         """On rank 0, writes the head and its optimiser, which are the same on all ranks."""
@@ -186,10 +197,9 @@ class InstanceTraining:
         frame_ids = self._held_out_ids
         if held_out_videos is not None:
             frame_ids = anchor_positions(loader.flow.num_frames, ROUNDS.max_held_out_frames)
-        labeller = self._labeller_of(loader, Share())
-        labels = (
-            labeller.sam_labels_for_scoring(frame_ids) if self._sam_scale else labeller.components(frame_ids)
-        )
+        labeller = self._make_labeller(loader, Share())
+        label_frames = labeller.sam_labels_for_scoring if self._sam_scale else labeller.components
+        labels = label_frames(frame_ids)
         if len(sizes_of(labels.frames)):
             record = calibrate_head(self._trainer.head, self._extractor, labels, loader, self._record)
         else:
@@ -197,7 +207,7 @@ class InstanceTraining:
             record = replace(self._record, ap50=None, frames=())
         record.write(self._config.output)
 
-    def _begin(self, ranks: Ranks) -> None:
+    def _set_up_trainer(self, ranks: Ranks) -> None:
         """Sets up the head and its trainer, and restores both from the newest checkpoint."""
         config = self._config
         segmenter = self._loader.segmenter
@@ -222,34 +232,35 @@ class InstanceTraining:
             return 0
         return ROUNDS.further_sam_rounds * _planned_steps(self._config) // num_rounds(self._config)
 
-    def _labeller_of(self, loader: BatchLoader, share: Share) -> InstanceLabeller:
+    def _make_labeller(self, loader: BatchLoader, share: Share) -> InstanceLabeller:
         def report(done: int, total: int) -> None:
             self._tell({"outlined": done, "total": total})
 
         return InstanceLabeller(loader, share, self._sam, f"{self._folder}-labels", report)
 
     def _training_frames(self, frame_set: int) -> list[int]:
+        """Returns the ids of a round's frames, without those that are held out."""
         frame_ids = round_frames(self._loader, frame_set)
-        return [frame_id for frame_id in frame_ids if frame_id not in self._held_out_ids][: ROUNDS.num_frames]
+        training_ids = [frame_id for frame_id in frame_ids if frame_id not in self._held_out_ids]
+        return training_ids[: ROUNDS.num_frames]
 
-    def _shared_record(self) -> InstanceRecord:
+    def _read_or_choose_labels(self) -> InstanceRecord:
         """Returns the record of the head's labels on all ranks. The labels are chosen unless an earlier run has."""
-        of_this_rank = {}
+        records_by_rank = {}
         if self._share.rank == 0:
-            of_this_rank[0] = read_instance_record(self._config.output) or InstanceRecord()
-        record = gathered(of_this_rank, self._share)[0]
-        if record.labels != "components" and record.scale is None:
+            records_by_rank[0] = read_instance_record(self._config.output) or InstanceRecord()
+        record = gathered(records_by_rank, self._share)[0]
+        is_decided = record.labels == "components" or record.scale is not None
+        if not is_decided:
             record = self._choose_labels(is_sam_asked=record.labels == "sam2")
             if self._share.rank == 0:
                 record.write(self._config.output)
-        self._tell({"said": record.choice()})
         return record
 
     def _choose_labels(self, *, is_sam_asked: bool) -> InstanceRecord:
         """Compares the two kinds of labels in the first frames with motion; for SAM's, it also chooses the scale."""
-        frame_ids = self._labeller.frames_with_motion(
-            map(self._training_frames, range(num_rounds(self._config)))
-        )
+        ids_by_round = map(self._training_frames, range(num_rounds(self._config)))
+        frame_ids = self._labeller.frames_with_motion(ids_by_round)
         agreement = self._labeller.agreement(frame_ids)
         record = InstanceRecord.of_comparison(*agreement)
         if not is_sam_asked and not prefers_sam(agreement):
@@ -262,18 +273,21 @@ class InstanceTraining:
         if not is_sam_asked and len(sizes) < ROUNDS.min_sam_objects:
             return record
         max_zoom = ROUNDS.max_enlargement / float(np.median([frame.scale for frame in frames]))
-        return replace(
-            record, labels="sam2", scale=training_scale(sizes, max_zoom, self._loader.segmenter.inputs())
-        )
+        scale = training_scale(sizes, max_zoom, self._loader.segmenter.inputs())
+        return replace(record, labels="sam2", scale=scale)
 
     def _usable_frame_sets(self) -> list[int]:
         """Lists each round's set of frames; there is no round if all of them together have too few objects."""
         frame_sets = [*range(num_rounds(self._config))]
         if self._sam_scale:
             return [0] * ROUNDS.further_sam_rounds + frame_sets
-        labels = (self._labeller.components(self._training_frames(frame_set)) for frame_set in frame_sets)
-        totals = accumulate(sum(map(len, of_set.cutouts)) for of_set in labels)
-        return frame_sets if any(total >= ROUNDS.min_cutouts for total in totals) else []
+        num_cutouts = 0
+        for frame_set in frame_sets:
+            labels = self._labeller.components(self._training_frames(frame_set))
+            num_cutouts += sum(len(cutouts) for cutouts in labels.cutouts)
+            if num_cutouts >= ROUNDS.min_cutouts:
+                return frame_sets
+        return []
 
     def _round_labels(self, number: int) -> Labels:
         """Labels the frames of a round. If they show no object, it takes those of the next rounds."""
@@ -284,9 +298,8 @@ class InstanceTraining:
                 is_usable = bool(labels.cutouts)
             else:
                 detect = partial(detect_in_frame, self._extractor) if number > 0 else None
-                labels = self._labeller.sam_labels(
-                    frame_ids, tile_zoom(self._sam_scale.tiles), number, detect
-                )
+                zoom = tile_zoom(self._sam_scale.tiles)
+                labels = self._labeller.sam_labels(frame_ids, zoom, number, detect)
                 is_usable = bool(labels.frames)
             if is_usable:
                 return labels
@@ -297,14 +310,21 @@ class InstanceTraining:
         batch_size = self._config.batch_size
         labels = self._round_labels(number)
         num_drawn = num_steps * batch_size
-        num_whole = 0 if self._sam_scale else min(len(labels.frames), ROUNDS.num_frames // 2, num_drawn // 2)
-        num_composites = batch_size * math.ceil(min(ROUNDS.num_composites, num_drawn) / batch_size)
-        slots = self._share.part(range(batch_size))
-        indices = [index for index in range(num_whole + num_composites) if index % batch_size in slots]
+        num_whole = 0
+        if self._sam_scale is None:
+            num_whole = min(len(labels.frames), ROUNDS.num_frames // 2, num_drawn // 2)
+        composites_per_slot = math.ceil(min(ROUNDS.num_composites, num_drawn) / batch_size)
+        num_samples = num_whole + batch_size * composites_per_slot
 
-        samples = [*self._whole_frame_samples(labels, [index for index in indices if index < num_whole])]
+        # The samples are dealt to the slots in turn.
+        slots = self._share.part(range(batch_size))
+        indices = [index for index in range(num_samples) if index % batch_size in slots]
+        whole_indices = [index for index in indices if index < num_whole]
+        composite_indices = [index for index in indices if index >= num_whole]
+
+        samples = [*self._whole_frame_samples(labels, whole_indices)]
         draw = partial(self._composite, labels, number)
-        for sample in make_samples(self._extractor, draw, indices[len(samples) :]):
+        for sample in make_samples(self._extractor, draw, composite_indices):
             samples.append(sample)
             self._report(number, samples_made=len(samples) / len(indices), steps_taken=0.0)
         if self._sam_scale:
@@ -315,23 +335,24 @@ class InstanceTraining:
         """Yields the samples of unchanged frames, whose features the segmenter's training has cached."""
         for batch_indices in in_lists(indices, self._config.batch_size):
             batch = self._loader.batch([labels.frame_ids[index] for index in batch_indices])
-            for index, features in zip(
-                batch_indices, joined(batch.features).to(self._loader.device), strict=True
-            ):
-                yield HeadSample.of(features, targets_of(labels.frames[index], features.shape[1:]))
+            batch_features = joined(batch.features).to(self._loader.device)
+            for index, features in zip(batch_indices, batch_features, strict=True):
+                targets = targets_of(labels.frames[index], features.shape[1:])
+                yield HeadSample.of(features, targets)
 
     def _composite(self, labels: Labels, round_number: int, index: int) -> LabelledImage:
-        random = np.random.default_rng([self._config.seed, 2, round_number, index])
+        """Pastes cut-out objects onto a frame, with random draws that follow from the seed, the round and the index."""
+        random = np.random.default_rng([self._config.seed, COMPOSITE_STREAM, round_number, index])
         scale = self._sam_scale
         if scale is None:
             return composite(labels.frames, labels.cutouts, random)
         frame = labels.frames[index % len(labels.frames)]
         size_px = scale.side_px, scale.side_px
-        made = scaled_composite(
+        pasted = scaled_composite(
             frame, frame.used_boxes(), labels.cutouts, tile_zoom(scale.tiles), size_px, random
         )
         # SAM outlines only what is visible, so the boxes of covered and pasted objects follow that rule too.
-        return LabelledImage.of_masks(made.image, made.objects)
+        return LabelledImage.of_masks(pasted.image, pasted.objects)
 
     def _report(self, round_number: int, *, samples_made: float, steps_taken: float) -> None:
         """Reports the progress from the shares of a round's samples and steps that are done, which count alike."""

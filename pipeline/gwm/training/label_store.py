@@ -12,6 +12,7 @@ import zlib
 from contextlib import suppress
 from functools import lru_cache
 from threading import Lock
+from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -25,7 +26,8 @@ from gwm_model.learning.labeller import FrameLabel
 
 FOLDER = "labels"
 SECONDS_BETWEEN_FILES = 30.0
-KNOWN_LABELS = 4096
+"""New labels are written this often, so a kill loses only the work of that time."""
+CACHED_LABELS = 4096
 """This many labels stay in memory after they were read, so that a thread can fetch them ahead of their batch."""
 
 
@@ -34,44 +36,62 @@ def encode_label(label: FrameLabel) -> bytes:
     return zlib.compress(np.stack(label, dtype=np.int8).tobytes())
 
 
+class _Location(NamedTuple):
+    """The file and the byte range of a written label."""
+
+    url: str
+    start: int
+    stop: int
+
+
 class LabelStore:
     """Pseudo-labels by frame id; several threads and several ranks may add to it."""
 
     def __init__(self, output: str | None, mask_size: tuple[int, int]) -> None:
-        """Without an `output`, the labels are kept only in memory."""
-        self._url, self._mask_size = output and storage.join(output, FOLDER), mask_size
-        self._unwritten, self._written_s = dict[int, bytes](), time.monotonic()
-        self._files, self._places = list[str](), np.zeros((4, 0), np.int64)
-        """The rows of `_places` are the written labels' sorted frame ids, file numbers, and first and last offsets."""
-        self._lock, self._read = Lock(), lru_cache(KNOWN_LABELS)(storage.read_bytes)
-        urls = (
-            [url for url in storage.list_folder(self._url) if url.endswith(".parquet")] if self._url else []
-        )
-        places = []
+        """Opens the labels of a training's `output`. Without one, labels are kept only in memory."""
+        self._url = storage.join(output, FOLDER) if output else None
+        self._mask_size = mask_size
+        self._unwritten: dict[int, bytes] = {}
+        self._written_s = time.monotonic()
+        self._files: list[str] = []
+        """The URLs of the files of labels."""
+        self._index = np.zeros((4, 0), np.int64)
+        """A column for each written label, sorted by frame id: that id, a number in `_files`, start and stop."""
+        self._lock = Lock()
+        self._read_bytes = lru_cache(CACHED_LABELS)(storage.read_bytes)
+        if self._url:
+            self._load_index(self._url)
+
+    def _load_index(self, folder: str) -> None:
+        """Reads the folder's Parquet files. Labels that only an earlier version's files hold count as unwritten."""
+        urls = [url for url in storage.list_folder(folder) if url.endswith(".parquet")]
+        columns = []
+        inline_labels: dict[int, bytes] = {}
         for url, content in zip(urls, in_order(storage.read_bytes, urls), strict=True):
             with suppress(pa.ArrowException, OSError, KeyError):  # a damaged file's labels are recomputed
                 file = pq.ParquetFile(pa.BufferReader(content), page_checksum_verification=True)
                 table = file.read(use_threads=False)
                 if "label" in table.column_names:
-                    ids, labels = (table[name].to_pylist() for name in ("frame_id", "label"))
-                    self._unwritten.update(zip(ids, labels, strict=True))
+                    ids = table["frame_id"].to_pylist()
+                    inline_labels.update(zip(ids, table["label"].to_pylist(), strict=True))
                 else:
-                    places.append(self._places_in(url, table))
-        self._index(places)
+                    columns.append(self._register_file(url, table))
+        self._extend_index(columns)
         self._unwritten = {
-            id_: each for id_, each in self._unwritten.items() if not len(self._places_of(id_))
+            frame_id: label for frame_id, label in inline_labels.items() if not self._locations(frame_id)
         }
 
     def __contains__(self, frame_id: int) -> bool:
-        return frame_id in self._unwritten or len(self._places_of(frame_id)) > 0
+        return frame_id in self._unwritten or bool(self._locations(frame_id))
 
     def get(self, frame_id: int) -> FrameLabel | None:
         """Returns a frame's label, or None if it has none or its file is damaged."""
-        if (encoded := self._unwritten.get(frame_id)) is not None:
-            return self._decoded(encoded)
-        for _, file, start, stop in self._places_of(frame_id).tolist():
+        encoded = self._unwritten.get(frame_id)
+        if encoded is not None:
+            return self._decode(encoded)
+        for url, start, stop in self._locations(frame_id):
             with suppress(zlib.error, FileNotFoundError):  # zlib has a checksum
-                return self._decoded(self._read(self._files[file], start, stop))
+                return self._decode(self._read_bytes(url, start, stop))
         return None
 
     def add(self, frame_id: int, encoded: bytes) -> None:
@@ -88,34 +108,42 @@ class LabelStore:
             if not (self._unwritten and self._url):
                 return
             labels = b"".join(self._unwritten.values())
-            table = pa.table({"frame_id": [*self._unwritten], "size": [*map(len, self._unwritten.values())]})
+            sizes = [len(label) for label in self._unwritten.values()]
+            table = pa.table({"frame_id": [*self._unwritten], "size": sizes})
             index = parquet_bytes(table, write_page_checksum=True)
-            url = storage.join(self._url, f"{hashlib.sha256(index + labels).hexdigest()[:32]}.parquet")
-            ownership.write_bytes(_labels_url(url), labels, ownership.proven)
-            ownership.write_bytes(url, index, ownership.proven)
-            self._index([self._places_in(url, table)])
+            name = hashlib.sha256(index + labels).hexdigest()[:32]
+            index_url = storage.join(self._url, f"{name}.parquet")
+            ownership.write_bytes(_labels_url(index_url), labels, ownership.proven)
+            ownership.write_bytes(index_url, index, ownership.proven)
+            columns = self._register_file(index_url, table)
+            self._extend_index([columns])
             self._unwritten = {}
 
-    def _decoded(self, encoded: bytes) -> FrameLabel:
+    def _decode(self, encoded: bytes) -> FrameLabel:
         label, is_overlay = np.frombuffer(zlib.decompress(encoded), np.int8).reshape(2, *self._mask_size)
         return FrameLabel(label.copy(), is_overlay > 0)
 
-    def _places_in(self, url: str, table: pa.Table) -> np.ndarray:
-        """Gives a file of labels its number, and returns its columns of `_places`."""
-        ids, sizes = (table[name].to_numpy() for name in ("frame_id", "size"))
-        self._files.append(_labels_url(url))
-        return np.stack(
-            [ids, np.full_like(ids, len(self._files) - 1), sizes.cumsum() - sizes, sizes.cumsum()]
-        )
+    def _register_file(self, index_url: str, table: pa.Table) -> np.ndarray:
+        """Adds a file of labels to `_files`, and returns its columns for `_index`."""
+        ids = table["frame_id"].to_numpy()
+        sizes = table["size"].to_numpy()
+        file_numbers = np.full_like(ids, len(self._files))
+        self._files.append(_labels_url(index_url))
+        stops = sizes.cumsum()
+        return np.stack([ids, file_numbers, stops - sizes, stops])
 
-    def _index(self, new: list[np.ndarray]) -> None:
-        places = np.concatenate([self._places, *new], 1)
-        self._places = places.take(np.argsort(places[0], kind="stable"), 1)
+    def _extend_index(self, columns: list[np.ndarray]) -> None:
+        index = np.concatenate([self._index, *columns], axis=1)
+        frame_ids = index[0]
+        self._index = index.take(np.argsort(frame_ids, kind="stable"), axis=1)
 
-    def _places_of(self, frame_id: int) -> np.ndarray:
-        """Returns a row for each written copy of a frame's label; a damaged label is written again."""
-        places = self._places
-        return places[:, slice(*np.searchsorted(places[0], [frame_id, frame_id + 1]))].T
+    def _locations(self, frame_id: int) -> list[_Location]:
+        """Returns where each written copy of a frame's label is; a damaged label is written again."""
+        index = self._index  # another thread may replace it
+        frame_ids = index[0]
+        first, end = np.searchsorted(frame_ids, [frame_id, frame_id + 1])
+        columns = index[:, first:end].T.tolist()
+        return [_Location(self._files[number], start, stop) for _, number, start, stop in columns]
 
 
 def _labels_url(index_url: str) -> str:

@@ -5,7 +5,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from statistics import median_low
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from gwm.common.console import Progress, inform, say
 from gwm.common.errors import GwmError
@@ -14,14 +14,36 @@ from gwm.formats.checkpoints import TrainingState
 from gwm.tracking.mlflow_logger import MlflowLogger
 
 Event = dict[str, Any]
+"""A message from a worker to the driver. One of its keys tells its kind:
+
+state      the `TrainingState`, at the start (with `begins`) and at the end
+reached    the current step
+values     the metrics of a step
+of_head    the instance head's metrics at `step`
+picture    a preview JPEG of `step`
+saved      the step of the checkpoint that was written before stopping
+said       a sentence for the user
+
+A key of PHASES tells how much of that phase is done, out of `total` or else in per cent.
+"""
+
+
+class Phase(NamedTuple):
+    """Work before or after the segmenter's steps, as its progress bar names it."""
+
+    name: str
+    unit: str
+
+
 PHASES = {
-    "reduced": ("principal components", "frames"),
-    "prepared": ("pseudo-labels", "frames"),
-    "outlined": ("instance labels", "frames"),
-    "instances": ("instance head", "per cent"),
+    "reduced": Phase("principal components", "frames"),
+    "prepared": Phase("pseudo-labels", "frames"),
+    "outlined": Phase("instance labels", "frames"),
+    "instances": Phase("instance head", "per cent"),
 }
-"""The events that report the work around the segmenter's steps, with its name and unit."""
-LEAST_LOSS = 0.05
+"""The phases, by the key of the events that report them."""
+MIN_LOSS_SCALE = 0.05
+"""A rise of the loss is measured against at least this value, since any rise is large beside a loss near zero."""
 LOGS_AVERAGED = 3
 """The loss is smoothed by the median of this many logged values."""
 DIVERGED = 2.0
@@ -34,8 +56,10 @@ def divergence_warning(history: Sequence[Mapping[str, float]]) -> str:
     if len(losses) < 2:
         return ""
     last = median_low(losses[1:][-LOGS_AVERAGED:])
-    lowest = min(median_low(losses[max(0, stop - LOGS_AVERAGED) : stop]) for stop in range(1, len(losses)))
-    if last <= losses[0] or last - lowest <= (DIVERGED - 1) * max(abs(lowest), LEAST_LOSS):
+    earlier_windows = (losses[max(0, stop - LOGS_AVERAGED) : stop] for stop in range(1, len(losses)))
+    lowest = min(median_low(window) for window in earlier_windows)
+    tolerated_rise = (DIVERGED - 1) * max(abs(lowest), MIN_LOSS_SCALE)
+    if last <= losses[0] or last - lowest <= tolerated_rise:
         return ""
     return (
         f"The loss has diverged: it rose from {lowest:.3g} to {last:.3g} by step {history[-1]['step']:.0f}. Train into "
@@ -67,19 +91,23 @@ class TrainingLog:
         self.progress = progress
         self.state = TrainingState()
         self.logged_step = 0
-        self.said: set[str] = set()
+        self._reported_fallbacks: set[str] = set()
         self.nested = ExitStack()
-        self._phase: tuple[str, Progress] | None = None
-        self._history, self._has_warned = list[dict[str, float]](), False
+        """Closes the progress bar of the current phase."""
+        self._phase: Phase | None = None
+        self._phase_progress: Progress | None = None
+        self._history: list[dict[str, float]] = []
+        self._has_warned = False
 
     def take(self, event: Event) -> None:
         """Handles one event from a worker: a state, progress, metrics, a saved checkpoint or a preview image."""
+        phase_key = next((key for key in PHASES if key in event), None)
         if "state" in event:
-            self._follow(event["state"])
+            self._take_state(event["state"])
             if event.get("begins") and self.state.step:
                 inform(f"gwm: training resumes from step {self.state.step}.")
-        elif phase := next(filter(event.__contains__, PHASES), None):
-            self._show_phase(*PHASES[phase], event[phase], event.get("total", 100))
+        elif phase_key is not None:
+            self._show_phase(PHASES[phase_key], done=event[phase_key], total=event.get("total", 100))
         elif "of_head" in event:
             self.logger.log_metrics(event["of_head"], step=event["step"])
         elif "said" in event:
@@ -87,7 +115,7 @@ class TrainingLog:
         elif event.get("reached", 0) > self.logged_step:
             self.progress.reach(event["reached"])
         elif "values" in event:
-            self._log(event["values"])
+            self._log_step(event["values"])
         elif event.get("saved"):
             inform(f"gwm: saved a checkpoint at step {event['saved']}.")
         elif "picture" in event:
@@ -100,37 +128,47 @@ class TrainingLog:
         if self.state.stopped:
             raise GwmError(self.state.stopped)
 
-    def _show_phase(self, name: str, unit: str, done: int, total: int) -> None:
+    def _show_phase(self, phase: Phase, done: int, total: int) -> None:
         """Shows the progress of the work before the segmenter's first step, or after its last."""
-        if self._phase is None or self._phase[0] != name:
+        if self._phase_progress is None or self._phase != phase:
             self.nested.close()
-            self._phase = name, self.nested.enter_context(Progress(name, unit=unit, total=total))
-        self._phase[1].reach(done)
-        key = re.sub(r"\W", "_", name)
+            self._phase = phase
+            self._phase_progress = self.nested.enter_context(
+                Progress(phase.name, unit=phase.unit, total=total)
+            )
+        self._phase_progress.reach(done)
+        key = re.sub(r"\W", "_", phase.name)
         self.progress.advance(0, **{key: done, f"{key}_total": total})  # `gwm status` reads progress.json
         if done == total:
             self.nested.close()
-            self._phase = None
+            self._phase_progress = None
 
-    def _follow(self, state: TrainingState) -> None:
+    def _take_state(self, state: TrainingState) -> None:
         """Stores a worker's training state, and logs the metrics and fallback notices in it that are not logged yet."""
         self.state = state
         for values in state.history:
-            self._log(values)
+            self._log_step(values)
         for sentence in state.fallbacks:
-            if sentence not in self.said:
+            if sentence not in self._reported_fallbacks:
                 say(f"gwm: {sentence}.")
                 self.logger.set_tags({"gwm.fallback": sentence})
-                self.said.add(sentence)
+                self._reported_fallbacks.add(sentence)
 
-    def _log(self, values: dict[str, float]) -> None:
+    def _log_step(self, values: dict[str, float]) -> None:
         """Logs a step's metrics, unless workers that resumed from a checkpoint are repeating that step."""
         step = int(values["step"])
-        if step > self.logged_step:
-            self.logged_step = step
-            self.logger.log_metrics(values, step=step)
-            self.progress.reach(step, loss=values.get("loss"))
-            self._history.append(values)
-            if not self._has_warned and (warning := divergence_warning(self._history)):
-                say(f"gwm: warning: {warning}")
-                self._has_warned = True
+        if step <= self.logged_step:
+            return
+        self.logged_step = step
+        self.logger.log_metrics(values, step=step)
+        self.progress.reach(step, loss=values.get("loss"))
+        self._history.append(values)
+        self._warn_once_of_divergence()
+
+    def _warn_once_of_divergence(self) -> None:
+        if self._has_warned:
+            return
+        warning = divergence_warning(self._history)
+        if warning:
+            say(f"gwm: warning: {warning}")
+            self._has_warned = True

@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain, islice
 
 import numpy as np
@@ -30,8 +31,8 @@ from gwm.training.ranks import Ranks
 from gwm.training.reduction import fit_reduction
 from gwm.training.sample_cache import SampleCache, nameless_file
 from gwm.training.split import VideoSplit
-from gwm.training.steps import StepLoop, Trained, WorkerJob, mean_of_good
-from gwm.training.validation import Validation, regions_of
+from gwm.training.steps import StepLoop, Trained, WorkerJob, is_due, mean_of_good
+from gwm.training.validation import Validation, evaluation_mode, regions_of
 from gwm_model.learning.training import (
     GraphedBackpropagation,
     SegmenterLoss,
@@ -45,32 +46,9 @@ from gwm_model.networks.segmenter import Segmenter
 from gwm_model.postprocessing.sam import Sam
 
 NUM_PICTURES = 6
+"""The number of frames in a preview, each in a row of HEIGHT_PX."""
 HEIGHT_PX = 120
-
-
-def pictured_frames(loader: BatchLoader) -> list[int]:
-    """Returns the ids of the frames that a training's preview shows."""
-    return [int(each) for each in np.linspace(0, loader.flow.num_frames - 1, NUM_PICTURES)]
-
-
-@torch.no_grad()
-def training_picture(segmenter: Segmenter, loader: BatchLoader) -> bytes:
-    """Returns a preview JPEG with the image, flow and predicted regions of a few fixed frames, one row for each."""
-    was_training = segmenter.training
-    segmenter.eval()
-    rows = []
-    for frame_id in pictured_frames(loader):
-        frame = loader.reader.read(frame_id)
-        batch = loader.batch([frame_id]).to(loader.device)  # its features are in the cache
-        regions = regions_of(segmenter, batch)[0][0].cpu().numpy()
-        pictures = [frame.image, colour_flow(frame.flow[0]), colour_regions(regions)]
-        rows.append(side_by_side([resize(picture, height_px=HEIGHT_PX) for picture in pictures]))
-    segmenter.train(was_training)
-    width = max(row.shape[1] for row in rows)
-    padded = [np.pad(row, ((0, 4), (0, width - row.shape[1]), (0, 0)), constant_values=255) for row in rows]
-    return encode_jpeg(np.concatenate(padded))
-
-
+ROW_GAP_PX = 4
 APPEARANCE_FRAMES = 64
 """Number of frames to which the feature whitening (`Appearance`) is fitted."""
 VALIDATE_EVERY_LOGS = 5
@@ -79,6 +57,7 @@ MAX_VALIDATIONS = 20
 METRICS_FILE = "metrics.json"
 """The file in the output that holds the metrics logged during training."""
 SOURCES_NAMED = 3
+"""The message about a bad batch names at most this many of its videos."""
 BAD_HEAD = (
     "More than max_bad_batches={} batches gave a loss or gradient that is not finite, the last ones of the instance "
     "head: run gwm train into another output with precision=float32, or with instance_steps=0 to do without that head."
@@ -100,8 +79,10 @@ class TrainJob(WorkerJob):
     """Whether an instance head is trained after the segmenter."""
     sam: Sam | None = None
     """That head's teacher, if it may be needed. The driver loads it, so that no worker downloads weights."""
-    calibrates: bool = True
-    """Whether frames are held out to calibrate that head; not in a training that an earlier version started."""
+
+    def training_flow(self) -> FlowDataset:
+        """Returns the flow without any videos that are held out."""
+        return self.split.training_flow(self.flow) if self.split else self.flow
 
     def train(self, ranks: Ranks) -> None:
         """Runs one rank of this training."""
@@ -115,58 +96,60 @@ def train_worker(job: TrainJob, ranks: Ranks) -> None:
     Ctrl-C and SIGTERM end it after the current step, with a checkpoint.
     """
     rank = Rank(job, ranks)
-    state, config = rank.state, job.config
-    rank.tell({"state": state, "begins": True})
+    rank.tell({"state": rank.state, "begins": True})
     try:
         fit_reduction(rank.loader, rank.share, rank.tell)
         rank.fit_gate()
     finally:
         rank.loader.pseudo_labels.store.write()
-    batches = rank.loader.batches(config.batch_size, state.step, rank.share)
-    if (
-        rank.take_steps(rank, rank.learning_appearance(batches), rank.after_step)
-        and rank.train_instance_head()
-    ):
+    rank.idle_since_s = time.monotonic()
+
+    batches = rank.loader.batches(job.config.batch_size, rank.state.step, rank.share)
+    is_complete = rank.take_steps(rank, rank.learning_appearance(batches), rank.after_step)
+    if is_complete:
+        is_complete = rank.train_instance_head()
+    if is_complete:
         rank.finish()
     if not rank.must_stop:
-        rank.tell({"state": state})
+        rank.tell({"state": rank.state})
 
 
 class Rank(StepLoop):
     """One rank of a training run: its networks, its batches, and how far the run has come."""
 
     def __init__(self, job: TrainJob, ranks: Ranks):
-        config, place = job.config, job.config.placement.train_worker
+        config = job.config
         super().__init__(config, job.events, ranks)
         self.job = job
+        device = torch_device(config.placement.train_worker)
+
         self.segmenter = job.segmenter or initial_segmenter(config, job.model)
-        add_validation_probes(self.segmenter, split := job.split)
-        self.segmenter.to(torch_device(place))
+        add_validation_probes(self.segmenter, job.split)
+        self.segmenter.to(device)
         # An initial model's instance head takes no part in the segmenter's steps and checkpoints.
-        self.initial_head, self.segmenter.instance_head = self.segmenter.instance_head, None
-        if torch_device(place) == "cpu":  # 7 % less time; on GPUs it was not measured
+        self.initial_head = self.segmenter.instance_head
+        self.segmenter.instance_head = None
+        if device == "cpu":  # 7 % less time; on GPUs it was not measured
             self.segmenter.head.to(memory_format=torch.channels_last)
+
         module = SegmenterLoss(self.segmenter, config.objective)
         self.optimizer = make_optimizer(module, config.optimizer)
         self.state = self.restored_state()
         self.module = ranks.wrap(module)
         self.module.train()
-        is_alone = self.share.world_size == 1 and torch_device(place) == "cuda"
-        self.backward = GraphedBackpropagation() if is_alone else backpropagate
-        cache = SampleCache(ranks.cache_file(nameless_file(config.cache.directory)), config.cache.max_bytes)
-        self.loader = BatchLoader(
-            split.training_flow(job.flow) if split else job.flow,
-            self.segmenter,
-            cache,
-            config,
-            stores_labels=True,
-        )
-        self.loader.probe_weights = split.probe_weights if split else None
+        is_single_gpu = self.share.world_size == 1 and device == "cuda"
+        self.backward = GraphedBackpropagation() if is_single_gpu else backpropagate
+
+        cache_file = ranks.cache_file(nameless_file(config.cache.directory))
+        cache = SampleCache(cache_file, config.cache.max_bytes)
         self.has_checked_cache = False
+        self.loader = BatchLoader(job.training_flow(), self.segmenter, cache, config, stores_labels=True)
+        self.loader.probe_weights = job.split.probe_weights if job.split else None
+
         self.validation = Validation(self.loader)
-        self.held_out = (
-            HeldOutVideos(self.loader, job.flow, split) if split and self.share.rank == 0 else None
-        )
+        self.held_out: HeldOutVideos | None = None
+        if job.split and self.share.rank == 0:
+            self.held_out = HeldOutVideos(self.loader, job.flow, job.split)
 
     def restored_state(self) -> TrainingState:
         """Restores the segmenter and its optimiser; returns the state of their checkpoint, or a fresh one."""
@@ -174,61 +157,62 @@ class Rank(StepLoop):
 
     def fit_gate(self) -> None:
         """Before the first step, fits the k-means centres by which the default head recognises its training scenes."""
-        if (head := self.segmenter.residual_head) is not None and not self.state.step:
-            fit_gates(
-                head,
-                self.loader,
-                self.share,
-                self.job.split,
-                lambda done, total: self.tell({"prepared": done, "total": total}),
-            )
-        self.idle_since_s = time.monotonic()
+
+        def report(done: int, total: int) -> None:
+            self.tell({"prepared": done, "total": total})
+
+        head = self.segmenter.residual_head
+        if head is not None and self.state.step == 0:
+            fit_gates(head, self.loader, self.share, self.job.split, report)
 
     def validate(self) -> dict[str, float]:
         """Returns the metrics of both validations: agreement with motion, and IoU on held-out videos."""
         values = {name: value for name, value in self.validation.run().items() if isinstance(value, float)}
-        if comparison := self.held_out and self.held_out.compare():
+        comparison = self.held_out.compare() if self.held_out else None
+        if comparison:
             values |= {"held_out_trained": comparison.trained, "held_out_builtin": comparison.builtin}
         return values
 
     def train_instance_head(self) -> bool:
-        """Gives the trained segmenter its instance head, if there are usable objects; False as for `take_steps`."""
-        job, config = self.job, self.config
+        """Gives the trained segmenter its instance head, if there are usable objects; False if it stopped early."""
+        job = self.job
         self.segmenter.instance_head = self.initial_head
         if not job.trains_instances:
             return True
-        has_videos = job.split is not None and job.split.holds_out
+        holds_out_videos = job.split is not None and job.split.holds_out
         training = InstanceTraining(
-            self.loader, self.ranks, job.sam, self.tell, holds_out=job.calibrates and not has_videos
+            self.loader, self.ranks, job.sam, self.tell, holds_out=not holds_out_videos
         )
-        state = training.state
-
-        def after_step() -> None:
-            if state.step % config.log_every_steps == 0 or state.step == training.num_steps:
-                values = mean_of_good(state.recent) | {"bad_batches": state.bad_batches}
-                self.tell(
-                    {"of_head": {f"instance_{name}": values[name] for name in values}, "step": state.step}
-                )
-                state.recent.clear()
-            self.save_if_due(training)
-
-        if not self.take_steps(training, training.batches(), after_step):
+        if not self.take_steps(training, training.batches(), partial(self._after_head_step, training)):
             return False
-        self.state.bad_batches += state.bad_batches
-        for last in self.state.history[-1:]:
-            last["bad_batches"] = float(self.state.bad_batches)
-        if state.step and self.share.rank == 0:
-            training.calibrate(self.held_out.loader if self.held_out and has_videos else None)
+        self.state.bad_batches += training.state.bad_batches
+        if self.state.history:
+            self.state.history[-1]["bad_batches"] = float(self.state.bad_batches)
+        if training.state.step > 0 and self.share.rank == 0:
+            held_out_loader = self.held_out.loader if self.held_out and holds_out_videos else None
+            training.calibrate(held_out_loader)
         return True
+
+    def _after_head_step(self, training: InstanceTraining) -> None:
+        """Logs the instance head's metrics and saves its checkpoint when each is due."""
+        state = training.state
+        if is_due(training, self.config.log_every_steps):
+            values = mean_of_good(state.recent) | {"bad_batches": state.bad_batches}
+            metrics = {f"instance_{name}": value for name, value in values.items()}
+            self.tell({"of_head": metrics, "step": state.step})
+            state.recent.clear()
+        self.save_if_due(training)
 
     def finish(self) -> None:
         """On rank 0, writes the validation results, and then the model."""
-        if self.share.rank:
+        if self.share.rank != 0:
             return
         config = self.config
         write_validation(config.output, self.validation.run())
-        if self.held_out and (comparison := self.held_out.compare()):
-            write_comparison(config.output, comparison, self.held_out.pictures(config.report.num_samples))
+        if self.held_out:
+            comparison = self.held_out.compare()
+            if comparison:
+                write_comparison(config.output, comparison, self.held_out.pictures(config.report.num_samples))
         if self.segmenter.residual_head is not None:
             self.segmenter.residual_head.validation_probes = None
         publish(self.segmenter, self.state, config.output)
@@ -242,17 +226,18 @@ class Rank(StepLoop):
         if appearance is None or not appearance.is_new:
             return batches
         num_batches = min(self.config.num_steps, math.ceil(APPEARANCE_FRAMES / self.config.batch_size))
-        first = list(islice(batches, num_batches))
+        first_batches = list(islice(batches, num_batches))
         with torch.no_grad():
-            maps = [batch.features or self.segmenter.features(batch.images) for batch in first]
-        appearance.learn([self.segmenter.compared_features(each) for each in maps])
-        return chain(first, batches)
+            features = [batch.features or self.segmenter.features(batch.images) for batch in first_batches]
+        appearance.learn([self.segmenter.compared_features(maps) for maps in features])
+        return chain(first_batches, batches)
 
     def update(self, batch: TrainBatch) -> dict[str, float]:
         """Trains the segmenter on one batch; returns its metrics."""
-        began, config, state = time.monotonic(), self.config, self.state
-        learning_rate = learning_rate_at(state.step, config.num_steps, config.optimizer)
-        torch.manual_seed(step_seed(config.seed, state.step, self.share.rank))
+        start_s = time.monotonic()
+        config = self.config
+        learning_rate = learning_rate_at(self.state.step, config.num_steps, config.optimizer)
+        torch.manual_seed(step_seed(config.seed, self.state.step, self.share.rank))
         values = train_step(
             self.module,
             self.optimizer,
@@ -262,35 +247,34 @@ class Rank(StepLoop):
             precision=config.precision,
             backward=self.backward,
         )
-        seconds = {"step_s": time.monotonic() - began, "data_wait_s": began - self.idle_since_s}
+        seconds = {"step_s": time.monotonic() - start_s, "data_wait_s": start_s - self.idle_since_s}
         return values | {"learning_rate": learning_rate} | seconds
 
     def after_step(self) -> None:
         """Logs metrics, renders a preview and saves a checkpoint when each is due. All ranks must call it each step."""
-        config, state = self.config, self.state
-        last = state.step == config.num_steps
-        validates = self.share.rank == 0 and (state.step % steps_between_validations(config) == 0 or last)
-        self.log_if_due(self.validate if validates else dict)
-        if self.share.rank == 0 and (state.step % config.picture_every_steps == 0 or last):
+        if self.share.rank == 0 and is_due(self, steps_between_validations(self.config)):
+            self.log_if_due(more_values=self.validate)
+        else:
+            self.log_if_due()
+        if self.share.rank == 0 and is_due(self, self.config.picture_every_steps):
             picture = training_picture(self.segmenter, self.loader)
-            self.tell({"picture": picture, "step": state.step})
+            self.tell({"picture": picture, "step": self.state.step})
         self.save_if_due(self)
         self.warn_of_small_cache()
 
     def warn_of_small_cache(self) -> None:
         """After this process's first step, says if frames will pass the frozen backbone again for lack of room."""
-        if self.has_checked_cache or self.share.rank:
+        if self.has_checked_cache or self.share.rank != 0:
             return
         self.has_checked_cache = True
         num_frames = self.loader.flow.num_frames
         repeats_frames = self.config.num_steps * self.config.batch_size > num_frames
         backbone = self.segmenter.backbone
-        if (
-            repeats_frames
-            and backbone
-            and backbone.config.frozen
-            and (shortage := self.loader.cache.shortage(num_frames))
-        ):
+        caches_features = backbone is not None and backbone.config.frozen
+        if not (repeats_frames and caches_features):
+            return
+        shortage = self.loader.cache.shortage(num_frames)
+        if shortage:
             self.tell({"said": f"warning: {shortage}"})
 
     def write_checkpoint(self) -> None:
@@ -303,16 +287,45 @@ class Rank(StepLoop):
         """Returns the error message for a run that stopped after too many non-finite batches."""
         if trained not in (None, self):
             return BAD_HEAD.format(self.config.max_bad_batches)
-        state, flow = self.state, self.loader.flow
-        ids = next(self.loader.frame_ids(self.config.batch_size, state.step - 1))
-        sources = flow.sources(ids)
-        named = ", ".join(sources[:SOURCES_NAMED]) + (", ..." if len(sources) > SOURCES_NAMED else "")
+        state = self.state
+        last_batch_ids = next(self.loader.frame_ids(self.config.batch_size, state.step - 1))
+        sources = self.loader.flow.sources(last_batch_ids)
+        named = ", ".join(sources[:SOURCES_NAMED])
+        if len(sources) > SOURCES_NAMED:
+            named += ", ..."
         return (
             f"{state.bad_batches} batches gave a loss or gradient that is not finite, more than "
             f"max_bad_batches={self.config.max_bad_batches}; the last was step {state.step}, with frames of {named}: "
             "look at these videos' flow, or if the loss rose before, train into another output with a lower "
             f"optimizer.learning_rate of gwm train (earlier checkpoints are kept in {self.checkpoints.url})."
         )
+
+
+def pictured_frames(loader: BatchLoader) -> list[int]:
+    """Returns the ids of the frames that a training's preview shows."""
+    return [int(position) for position in np.linspace(0, loader.flow.num_frames - 1, NUM_PICTURES)]
+
+
+@torch.no_grad()
+def training_picture(segmenter: Segmenter, loader: BatchLoader) -> bytes:
+    """Returns a preview JPEG with the image, flow and predicted regions of a few fixed frames, one row for each."""
+    with evaluation_mode(segmenter):
+        rows = [_preview_row(segmenter, loader, frame_id) for frame_id in pictured_frames(loader)]
+    width_px = max(row.shape[1] for row in rows)
+    padded_rows = []
+    for row in rows:
+        below_and_right = ((0, ROW_GAP_PX), (0, width_px - row.shape[1]), (0, 0))
+        padded_rows.append(np.pad(row, below_and_right, constant_values=255))
+    return encode_jpeg(np.concatenate(padded_rows))
+
+
+def _preview_row(segmenter: Segmenter, loader: BatchLoader, frame_id: int) -> np.ndarray:
+    """Draws a frame, its flow and its predicted regions side by side."""
+    frame = loader.reader.read(frame_id)
+    batch = loader.batch([frame_id]).to(loader.device)  # its features are in the cache
+    regions, _ = regions_of(segmenter, batch)
+    pictures = [frame.image, colour_flow(frame.flow[0]), colour_regions(regions[0].cpu().numpy())]
+    return side_by_side([resize(picture, height_px=HEIGHT_PX) for picture in pictures])
 
 
 def steps_between_validations(config: TrainConfig) -> int:
@@ -325,7 +338,8 @@ def add_validation_probes(segmenter: Segmenter, split: VideoSplit | None) -> Non
     """Adds copies of the head's linear probe, if any, for cross-validation; each trains on some of the videos."""
     head = segmenter.residual_head
     if split is not None and head is not None and head.probe is not None:
-        head.validation_probes = head.probe.selected([0] * split.probe_weights.shape[1])
+        num_probes = split.probe_weights.shape[1]
+        head.validation_probes = head.probe.selected([0] * num_probes)
 
 
 def publish(segmenter: Segmenter, state: TrainingState, output: str) -> None:
@@ -338,10 +352,10 @@ def published_state(output: str) -> TrainingState:
     """Returns a finished training's state from its metrics.json, or a fresh state if that cannot be read."""
     url = storage.join(output, METRICS_FILE)
     with suppress(ValueError, TypeError, LookupError, RecursionError):
-        history = (
-            [] if (content := storage.read_if_present(url)) is None else [*map(dict, json.loads(content))]
-        )
-        return TrainingState(history=history, bad_batches=int(history[-1]["bad_batches"]))
+        content = storage.read_if_present(url)
+        if content is not None:
+            history = [dict(values) for values in json.loads(content)]
+            return TrainingState(history=history, bad_batches=int(history[-1]["bad_batches"]))
     return TrainingState()
 
 

@@ -32,8 +32,11 @@ from gwm.training.sample_cache import shared_by_machine
 from gwm.training.steps import WorkerJob
 
 SECONDS_BETWEEN_LOOKS = 0.5
+"""How often the queues between the driver and the workers are polled."""
 SECONDS_TO_SAVE = 25.0
 """How long an interrupted driver waits for a checkpoint; Kubernetes and spot machines allow 30 s or more."""
+STEP_EVENTS = ("reached", "values", "instances")
+"""The events which show that the workers have begun their steps, and so have something to save."""
 
 
 class ClusterMailbox:
@@ -43,18 +46,18 @@ class ClusterMailbox:
     """
 
     def __init__(self) -> None:
-        here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
-        self._queue = Queue(actor_options={"num_cpus": 0, "scheduling_strategy": here})
-        self._requests = Queue(actor_options={"num_cpus": 0, "scheduling_strategy": here})
+        on_driver = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
+        self._queue = Queue(actor_options={"num_cpus": 0, "scheduling_strategy": on_driver})
+        self._stop_requests = Queue(actor_options={"num_cpus": 0, "scheduling_strategy": on_driver})
 
     def ask_to_stop(self) -> None:
         """Asks the ranks to write a checkpoint and stop. Called on the driver."""
-        self._requests.put(True)
+        self._stop_requests.put(True)
 
     def wait_for_request(self, is_asked: Flag) -> None:
         """Blocks a thread of rank 0 until the driver asks the ranks to stop, and then sets `is_asked`."""
         with suppress(Exception):  # the queue ends with the job
-            while self._requests.empty():
+            while self._stop_requests.empty():
                 time.sleep(SECONDS_BETWEEN_LOOKS)
             is_asked.set()
 
@@ -122,26 +125,42 @@ def _placement_groups() -> set[str]:
 
 def train_on_ray(job: WorkerJob) -> None:
     """Runs the workers' loops on Ray, and passes their events on. An interrupt first lets them write a checkpoint."""
-    events, config, place = ClusterMailbox(), job.config, job.config.placement.train_worker
-    need = Need("training", config.num_workers, place.num_cpus or 1.0, place.num_gpus or 0.0)
-    others = _placement_groups()
-    fit, is_stepping = in_background(trainer(replace(job, events=events))), False
+    mailbox = ClusterMailbox()
+    worker = job.config.placement.train_worker
+    need = Need("training", job.config.num_workers, worker.num_cpus or 1.0, worker.num_gpus or 0.0)
+    earlier_groups = _placement_groups()
+
+    def unmet_needs() -> list[Need]:
+        new_groups = _placement_groups() - earlier_groups
+        return [] if new_groups else [need]
+
+    fit = in_background(trainer(replace(job, events=mailbox)))
+    is_stepping = False
     try:
-        with saying_what_is_missing(lambda: [] if _placement_groups() - others else [need]) as has_begun:
-            for event in poll_events(events, fit):
+        with saying_what_is_missing(unmet_needs) as has_begun:
+            for event in poll_events(mailbox, fit):
                 has_begun.set()
-                is_stepping |= not event.keys().isdisjoint(("reached", "values", "instances"))
+                if any(kind in event for kind in STEP_EVENTS):
+                    is_stepping = True
                 job.events.put(event)
     except KeyboardInterrupt:
         with suppress(Exception):  # the same signal may have ended Ray
-            events.ask_to_stop()
-            end_s = time.monotonic() + SECONDS_TO_SAVE * is_stepping
-            while time.monotonic() < end_s and not fit.done():
-                if saved := [event for event in events.take() if "saved" in event]:
-                    job.events.put(saved[0])
-                    break
-                time.sleep(SECONDS_BETWEEN_LOOKS / 5)
+            mailbox.ask_to_stop()
+            saved = _wait_for_checkpoint(mailbox, fit) if is_stepping else None
+            if saved is not None:
+                job.events.put(saved)
         raise
+
+
+def _wait_for_checkpoint(mailbox: ClusterMailbox, fit: Future[None]) -> Event | None:
+    """Returns the event that reports a saved checkpoint; None if the training or SECONDS_TO_SAVE end first."""
+    deadline_s = time.monotonic() + SECONDS_TO_SAVE
+    while time.monotonic() < deadline_s and not fit.done():
+        for event in mailbox.take():
+            if "saved" in event:
+                return event
+        time.sleep(SECONDS_BETWEEN_LOOKS / 5)
+    return None
 
 
 def trainer(job: WorkerJob) -> TorchTrainer:
@@ -150,15 +169,16 @@ def trainer(job: WorkerJob) -> TorchTrainer:
     Workers manage their own checkpoints: Ray rewrites its checkpoint list in place, and a truncated list would block
     every rerun.
     """
-    config, place = job.config, job.config.placement.train_worker
-    gpus = {"GPU": place.num_gpus} if place.num_gpus else {}
+    config = job.config
+    worker = config.placement.train_worker
+    gpus = {"GPU": worker.num_gpus} if worker.num_gpus else {}
     filesystem, path = storage.arrow_filesystem(config.output)
     return TorchTrainer(
         partial(train_rank, ray.put(job)),
         scaling_config=ScalingConfig(
             num_workers=config.num_workers,
-            use_gpu=bool(place.num_gpus),
-            resources_per_worker={"CPU": place.num_cpus or 1.0} | gpus,
+            use_gpu=bool(worker.num_gpus),
+            resources_per_worker={"CPU": worker.num_cpus or 1.0} | gpus,
         ),
         run_config=RunConfig(
             name=CHECKPOINTS,

@@ -31,11 +31,15 @@ class Ranks:
 
         Rank 0 chooses: a run that was killed a moment ago may still be writing.
         """
-        checkpoint, damaged = checkpoints.newest() if self.share.rank == 0 else (None, [])
+        checkpoint: Checkpoint | None = None
+        damaged: list[str] = []
+        if self.share.rank == 0:
+            checkpoint, damaged = checkpoints.newest()
         name = self.broadcast(checkpoint.name if checkpoint else None)
-        checkpoint = checkpoint or (checkpoints.read(name) if name else None)
         if name and checkpoint is None:
-            raise GwmError(f"The checkpoint {name} reads differently on two machines.")
+            checkpoint = checkpoints.read(name)
+            if checkpoint is None:
+                raise GwmError(f"The checkpoint {name} reads differently on two machines.")
         return checkpoint, damaged
 
     def cache_file(self, own: FileIO) -> FileIO:
@@ -51,12 +55,12 @@ class Ranks:
         return False
 
 
-def gathered(of_this_rank: dict[int, T], share: Share) -> dict[int, T]:
+def gathered(rank_entries: dict[int, T], share: Share) -> dict[int, T]:
     """Returns the union of all ranks' dictionaries."""
-    of_ranks = [of_this_rank] * share.world_size
+    entries_by_rank = [rank_entries] * share.world_size
     if share.world_size > 1:
-        torch.distributed.all_gather_object(of_ranks, of_this_rank)
-    return {key: value for each in of_ranks for key, value in each.items()}
+        torch.distributed.all_gather_object(entries_by_rank, rank_entries)
+    return {key: value for entries in entries_by_rank for key, value in entries.items()}
 
 
 def summed(tensor: torch.Tensor, share: Share) -> torch.Tensor:
@@ -70,6 +74,7 @@ def mean_over_ranks(values: dict[str, float], share: Share) -> dict[str, float]:
     """Returns the mean of each value over all ranks."""
     if share.world_size == 1:
         return values
-    means = torch.tensor(list(values.values()), dtype=torch.float64)
-    means = means.to("cuda" if torch.distributed.get_backend() == "nccl" else "cpu")
-    return dict(zip(values, (summed(means, share).cpu() / share.world_size).tolist(), strict=True))
+    device = "cuda" if torch.distributed.get_backend() == "nccl" else "cpu"
+    rank_values = torch.tensor(list(values.values()), dtype=torch.float64).to(device)
+    means = summed(rank_values, share).cpu() / share.world_size
+    return dict(zip(values, means.tolist(), strict=True))

@@ -21,11 +21,11 @@ def fit_reduction(loader: BatchLoader, share: Share, tell: Callable[[Event], Non
     reduction = loader.segmenter.reduction
     if reduction is None or not reduction.is_new:
         return
-    own_ids = share.part(anchor_positions(loader.flow.num_frames, NUM_FRAMES))
+    rank_ids = share.part(anchor_positions(loader.flow.num_frames, NUM_FRAMES))
     samples: list[CachedFrame] = []
-    for ids in in_lists(own_ids, MOST_AT_ONCE):
-        samples += loader.uncached(ids)
-        tell({"reduced": len(samples), "total": len(own_ids)})
+    for ids in in_lists(rank_ids, MOST_AT_ONCE):
+        samples += loader.compute_samples(ids)
+        tell({"reduced": len(samples), "total": len(rank_ids)})
 
     size = len(reduction.mean) + 1
     moments = torch.zeros(size, size, dtype=torch.float64, device=loader.device)
@@ -36,6 +36,6 @@ def fit_reduction(loader: BatchLoader, share: Share, tell: Callable[[Event], Non
         torch.distributed.broadcast(reduction.axes, 0)
 
     with one_thread_each(loader.device) as on_cores:  # as for a frame that a resumed run computes again
-        reduced = dict(zip(own_ids, on_cores(loader.reduced, samples), strict=True))
-    for frame_id in own_ids:
-        loader.cache.get(frame_id, reduced.__getitem__)
+        reduced = dict(zip(rank_ids, on_cores(loader.reduced, samples), strict=True))
+    for frame_id in rank_ids:
+        loader.cache.get(frame_id, make=reduced.__getitem__)  # which caches it

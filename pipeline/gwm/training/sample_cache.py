@@ -23,6 +23,8 @@ from gwm_model.learning.pseudo_labels import NO_LABEL
 
 BLOCK_BYTES = 512
 """The unit of `st_blocks`, in which the kernel reports a file's disk usage."""
+COMPLETE = b"\1"
+"""The mark behind a frame that has been written in full."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +63,7 @@ class SampleCache:
     def __init__(self, file: FileIO, max_bytes: int):
         self.file = file
         self.max_bytes = max_bytes
-        self.like: list[npt.NDArray[np.generic]] = []
+        self._template: list[npt.NDArray[np.generic]] = []
         """The first sample's arrays, as a template for the shapes and dtypes of all others."""
         self.sample_bytes = 0
         self._lock = Lock()
@@ -70,37 +72,34 @@ class SampleCache:
     def get(self, frame_id: int, make: Callable[[int], CachedFrame]) -> CachedFrame:
         """Returns a preprocessed frame from the cache, or computes it with `make` and caches it if there is room."""
         if self.holds(frame_id):
-            arrays = [np.empty_like(array) for array in self.like]
-            with self._lock:
-                self.file.seek(self._start(frame_id))
-                for array in arrays:
-                    self.file.readinto(array.data)
-            return CachedFrame.of(arrays)
+            return self._read(frame_id)
         sample = make(frame_id)
         with self._lock:
-            if not self.like:
-                self.like = sample.arrays()
-                self.sample_bytes = sum(array.nbytes for array in self.like)
-            if self.has_place(frame_id) and self._has_room():
-                self._keep(frame_id, sample)
+            if not self._template:
+                self._template = sample.arrays()
+                self.sample_bytes = sum(array.nbytes for array in self._template)
+            if self._is_within_limit(frame_id) and self._has_disk_space():
+                self._write(frame_id, sample)
         return sample
 
-    def has_place(self, frame_id: int) -> bool:
+    def _is_within_limit(self, frame_id: int) -> bool:
         """Returns whether this frame's slot in the cache file lies within `max_bytes`; valid after the first `get`."""
-        return self._start(frame_id + 1) <= self.max_bytes
+        return self._offset(frame_id + 1) <= self.max_bytes
 
     def holds(self, frame_id: int) -> bool:
         """Returns whether the frame is cached; always False until this process has computed its first sample."""
         with self._lock:
-            if not self.like or not self.has_place(frame_id):  # file systems refuse to seek very far
+            # File systems refuse to seek very far, so the limit is checked first.
+            if not self._template or not self._is_within_limit(frame_id):
                 return False
-            self.file.seek(self._start(frame_id) + self.sample_bytes)
-            return self.file.read(1) == b"\1"
+            self.file.seek(self._offset(frame_id) + self.sample_bytes)
+            return self.file.read(len(COMPLETE)) == COMPLETE
 
     def shortage(self, num_frames: int) -> str:
         """Returns a message if not all frames fit, or else an empty string; valid after the first `get`."""
-        needed_bytes = self._start(num_frames)
-        disk_bytes = (self._taken_bytes() + shutil.disk_usage(self.file.name).free) // 2
+        needed_bytes = self._offset(num_frames)
+        # The cache leaves as much of the disk free as it takes.
+        disk_bytes = (self._used_disk_bytes() + shutil.disk_usage(self.file.name).free) // 2
         remedies = []
         if needed_bytes > self.max_bytes:
             remedies.append(f"give gwm train cache.max_bytes={needed_bytes}")
@@ -108,29 +107,40 @@ class SampleCache:
             remedies.append(f"give gwm train a cache.directory with {2 * needed_bytes / 1e9:.3g} GB free")
         if not remedies:
             return ""
-        num_cached = min(self.max_bytes, disk_bytes) // self._start(1)
+        num_cached = min(self.max_bytes, disk_bytes) // self._offset(1)
         return (
             f"the feature cache has room for {num_cached:,} of the {num_frames:,} frames, so the others pass the "
             f"backbone again whenever they are drawn. To train faster, {' and '.join(remedies)}."
         )
 
-    def _taken_bytes(self) -> int:
-        file = os.fstat(self.file.fileno())
-        return file.st_blocks * BLOCK_BYTES if hasattr(file, "st_blocks") else file.st_size  # Windows
+    def _used_disk_bytes(self) -> int:
+        status = os.fstat(self.file.fileno())
+        # The file is sparse, so its blocks count. Windows does not report them.
+        return status.st_blocks * BLOCK_BYTES if hasattr(status, "st_blocks") else status.st_size
 
-    def _start(self, frame_id: int) -> int:
-        return frame_id * (self.sample_bytes + 1)
+    def _offset(self, frame_id: int) -> int:
+        """Returns where a frame's slot starts in the file, which is also the size of so many slots."""
+        return frame_id * (self.sample_bytes + len(COMPLETE))
 
-    def _has_room(self) -> bool:
+    def _has_disk_space(self) -> bool:
         """Returns whether free disk space still exceeds the cache's size; checkpoints and other programs need some."""
-        return self._taken_bytes() + self.sample_bytes <= shutil.disk_usage(self.file.name).free
+        return self._used_disk_bytes() + self.sample_bytes <= shutil.disk_usage(self.file.name).free
 
-    def _keep(self, frame_id: int, sample: CachedFrame) -> None:
-        self.file.seek(self._start(frame_id))
+    def _read(self, frame_id: int) -> CachedFrame:
+        arrays = [np.empty_like(array) for array in self._template]
+        with self._lock:
+            self.file.seek(self._offset(frame_id))
+            for array in arrays:
+                self.file.readinto(array.data)
+        return CachedFrame.of(arrays)
+
+    def _write(self, frame_id: int, sample: CachedFrame) -> None:
+        """Writes a frame into its slot, which stays unmarked if the disk fills up. The caller holds the lock."""
+        self.file.seek(self._offset(frame_id))
         try:
             written = sum(self.file.write(np.ascontiguousarray(array).data) for array in sample.arrays())
             if written == self.sample_bytes:
-                self.file.write(b"\1")
+                self.file.write(COMPLETE)
         except OSError as error:
             if error.errno not in DISK_ERRORS:
                 raise
@@ -146,7 +156,8 @@ def nameless_file(directory: str | None) -> FileIO:
         with explained(directory):
             return _new_file(Path(directory))
     with suppress(OSError, RuntimeError):  # of a user without a home
-        return _new_file(Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "gwm"))
+        user_cache = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
+        return _new_file(Path(user_cache, "gwm"))
     return TemporaryFile(buffering=0)
 
 
@@ -161,11 +172,11 @@ def shared_by_machine(own: FileIO, machine: int) -> FileIO:
 
     The first rank keeps it open, and the others open it through the kernel's list of that rank's open files.
     """
-    mine = (machine, f"/proc/{os.getpid()}/fd/{own.fileno()}")
-    files = [mine] * torch.distributed.get_world_size()
-    torch.distributed.all_gather_object(files, mine)
-    first = next(file for file in files if file[0] == mine[0])
-    if first != mine:
+    rank_path = f"/proc/{os.getpid()}/fd/{own.fileno()}"
+    files = [(machine, rank_path)] * torch.distributed.get_world_size()
+    torch.distributed.all_gather_object(files, (machine, rank_path))
+    first_path = next(path for file_machine, path in files if file_machine == machine)
+    if first_path != rank_path:
         with suppress(OSError):  # a rank in a container of its own keeps its own frames
-            return FileIO(first[1], "r+")
+            return FileIO(first_path, "r+")
     return own

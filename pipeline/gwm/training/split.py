@@ -8,8 +8,9 @@ and a half of the remaining videos, which shows whether more videos would help. 
 
 import math
 from collections import defaultdict
-from collections.abc import Hashable
+from collections.abc import Hashable, Iterator
 from dataclasses import dataclass, replace
+from statistics import mean
 
 import numpy as np
 import numpy.typing as npt
@@ -22,8 +23,11 @@ from gwm.io import storage
 MANY_VIDEOS = 64
 """From this many videos on, some are held out of training, which then costs little."""
 HELD_OUT_SHARE = 1 / 8
+"""The share of those videos that is held out, up to MAX_HELD_OUT."""
 MAX_HELD_OUT = 128
 NUM_FOLDS = 4
+"""The number of folds in which fewer videos are cross-validated."""
+NO_FOLD = -1
 SHARES = (0.25, 0.5, 1.0)
 """The fractions of a fold's training videos on which its validation probes are trained."""
 
@@ -33,7 +37,7 @@ class VideoSplit:
     """The assignment of a dataset's videos to validation folds; arrays are indexed by the numbers in `index.videos`."""
 
     fold: npt.NDArray[np.int64]
-    """The fold in which each video is validated; -1 for none."""
+    """The fold in which each video is validated, or NO_FOLD. Held-out videos are all in fold 0."""
     probe_weights: npt.NDArray[np.float32]
     """Loss weights [videos, folds * len(SHARES)]: 0 where a probe skips the video; each averages 1 over frames."""
     probe_videos: tuple[int, ...]
@@ -43,51 +47,102 @@ class VideoSplit:
 
     def training_flow(self, flow: FlowDataset) -> FlowDataset:
         """Returns the part of the dataset that the model is trained on."""
-        return flow.of_videos(self.fold < 0) if self.holds_out else flow
+        return flow.of_videos(self.fold == NO_FOLD) if self.holds_out else flow
 
     def probes_of(self, video: int) -> list[int]:
         """Returns the indices of the linear probes that leave this video out, one per training fraction in SHARES."""
-        return [int(self.fold[video]) * len(SHARES) + place for place in range(len(SHARES))]
+        first_probe = int(self.fold[video]) * len(SHARES)
+        return [*range(first_probe, first_probe + len(SHARES))]
+
+    def num_videos_by_share(self) -> list[int]:
+        """Returns, for each fraction in SHARES, on how many videos its probes are trained, averaged over the folds."""
+        counts_by_fold = np.reshape(self.probe_videos, (-1, len(SHARES)))
+        return [round(mean(counts)) for counts in counts_by_fold.T.tolist()]
 
 
 def with_recordings(flow: FlowDataset) -> FlowDataset:
     """Returns the dataset, knowing which videos are clips, copies or resolutions of one recording."""
-    known, names = {each.url: each.video_contents() for each in flow.datasets}, flow.index.video_names
-    paths, contents = dict[str, str](), dict[str, Hashable]()
-    for source in (names[video] for video in np.unique(flow.index.videos).tolist()):
+    recordings: dict[str, str] = {}
+    for sources in _group_by_recording(flow):
+        if len(sources) > 1:
+            name = recording_of(min(sources))
+            recordings.update(dict.fromkeys(sources, name))
+    return replace(flow, recordings=recordings)
+
+
+def _group_by_recording(flow: FlowDataset) -> list[list[str]]:
+    """Groups the names of a dataset's videos by recording, which their paths and contents tell."""
+    contents_by_dataset = {dataset.url: dataset.video_contents() for dataset in flow.datasets}
+    video_names = flow.index.video_names
+    path_by_source: dict[str, str] = {}
+    content_by_path: dict[str, Hashable] = {}
+    for video in np.unique(flow.index.videos).tolist():
+        source = video_names[video]
         dataset, name = flow.origin_of(source)
-        # In two datasets, equal names mean one video only below the same root.
-        is_below = flow.by_prefix and not is_web(root := dataset.record.root or dataset.url)
-        paths[source] = path = storage.join(root, name) if is_below else name
-        contents[path] = known[dataset.url].get(name)
-    found, groups = recordings_of(contents), defaultdict[str, list[str]](list)
-    for source, path in paths.items():
-        groups[found[path]].append(source)
-    shared = ((recording_of(min(group)), group) for group in groups.values() if len(group) > 1)
-    return replace(flow, recordings={source: name for name, group in shared for source in group})
+        path = name
+        if flow.by_prefix:  # in two datasets, equal names mean one video only below the same root
+            root = dataset.record.root or dataset.url
+            if not is_web(root):
+                path = storage.join(root, name)
+        path_by_source[source] = path
+        content_by_path[path] = contents_by_dataset[dataset.url].get(name)
+
+    recording_by_path = recordings_of(content_by_path)
+    groups = defaultdict[str, list[str]](list)
+    for source, path in path_by_source.items():
+        groups[recording_by_path[path]].append(source)
+    return [*groups.values()]
 
 
 def split_videos(flow: FlowDataset) -> VideoSplit | None:
     """Splits a dataset's videos into validation folds, deterministically; returns None for a single video."""
-    recordings = flow.recording_ids()
-    numbers = recordings[flow.index.videos]
-    videos = np.random.default_rng(0).permutation(numbers[np.sort(np.unique(numbers, return_index=True)[1])])
-    if len(videos) < 2:
+    recording_by_video = flow.recording_ids()
+    recording_by_shard = recording_by_video[flow.index.videos]
+    recordings = _shuffled_recordings(recording_by_shard)
+    if len(recordings) < 2:
         return None
-    holds_out, frames = len(videos) >= MANY_VIDEOS, np.bincount(numbers, flow.index.num_rows, len(recordings))
-    fold = np.full(len(frames), -1)
+
+    # These arrays are indexed by a recording's id, which is that of its first video.
+    num_ids = len(recording_by_video)
+    num_training_frames = np.bincount(recording_by_shard, weights=flow.index.num_rows, minlength=num_ids)
+    fold = np.full(num_ids, NO_FOLD)
+    holds_out = len(recordings) >= MANY_VIDEOS
     if holds_out:
-        fold[videos[: min(MAX_HELD_OUT, round(HELD_OUT_SHARE * len(videos)))]] = 0
-        frames[fold == 0] = 0
+        num_held_out = min(MAX_HELD_OUT, round(HELD_OUT_SHARE * len(recordings)))
+        held_out = recordings[:num_held_out]
+        fold[held_out] = 0
+        num_training_frames[held_out] = 0
     else:
-        fold[videos] = np.arange(len(videos)) % NUM_FOLDS
-    weights = []
+        fold[recordings] = np.arange(len(recordings)) % NUM_FOLDS
+
+    subsets = _probe_subsets(recordings, fold)
+    probe_weights = np.stack([_loss_weights(subset, num_training_frames) for subset in subsets], 1)
+    return VideoSplit(
+        fold=fold[recording_by_video],
+        probe_weights=probe_weights[recording_by_video],
+        probe_videos=tuple(np.count_nonzero(probe_weights, 0).tolist()),
+        holds_out=holds_out,
+    )
+
+
+def _shuffled_recordings(recording_by_shard: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
+    """Returns each recording's id once, shuffled with a fixed seed from the order of their first shards."""
+    _, first_shards = np.unique(recording_by_shard, return_index=True)
+    return np.random.default_rng(0).permutation(recording_by_shard[np.sort(first_shards)])
+
+
+def _probe_subsets(recordings: np.ndarray, fold: np.ndarray) -> Iterator[np.ndarray]:
+    """Yields the recordings on which each probe trains: fold by fold, the SHARES of those outside the fold."""
     for number in range(fold.max() + 1):
-        rotated = np.roll(videos, -number * len(videos) // NUM_FOLDS)  # each fold's quarter is another one
-        others = rotated[fold[rotated] != number]
+        # The rotation gives each fold another quarter as its smallest subset.
+        rotated = np.roll(recordings, -number * len(recordings) // NUM_FOLDS)
+        outside_fold = rotated[fold[rotated] != number]
         for share in SHARES:
-            is_seen = np.isin(np.arange(len(frames)), others[: math.ceil(share * len(others))])
-            weights.append(is_seen * frames.sum() / frames[is_seen].sum())
-    probe_weights = np.stack(weights, 1).astype(np.float32)
-    counts = tuple(np.count_nonzero(probe_weights, 0).tolist())
-    return VideoSplit(fold[recordings], probe_weights[recordings], counts, holds_out)
+            yield outside_fold[: math.ceil(share * len(outside_fold))]
+
+
+def _loss_weights(subset: np.ndarray, num_frames: np.ndarray) -> npt.NDArray[np.float32]:
+    """Returns a weight for each recording, which is 0 outside the subset and averages 1 over all frames."""
+    weights = np.zeros(len(num_frames), np.float32)
+    weights[subset] = num_frames.sum() / num_frames[subset].sum()
+    return weights

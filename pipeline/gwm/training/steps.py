@@ -65,7 +65,8 @@ class StepLoop:
         self.state = TrainingState()
         self.num_steps = config.num_steps
         self.notice: object = None
-        self.told_s = 0.0
+        """The preemption notice at the last check, if there was one."""
+        self.last_event_s = 0.0
         self.must_stop = False
         self.idle_since_s = time.monotonic()
         """When this rank began to wait for its next batch."""
@@ -85,59 +86,70 @@ class StepLoop:
     def restore(self, network: torch.nn.Module, optimizer: torch.optim.Optimizer) -> TrainingState:
         """Restores weights and optimiser from the newest intact checkpoint; returns its state, or a fresh one."""
         checkpoint, damaged = self.ranks.newest_checkpoint(self.checkpoints)
-        state = TrainingState()
-        if checkpoint is not None:
+        if checkpoint is None:
+            state = TrainingState()
+            outcome = "no other checkpoint is intact, so training starts at step 0"
+        else:
             state = from_bytes(checkpoint.content, network, optimizer)
+            outcome = f"fell back to step {state.step}"
         for name in damaged:
-            now = (
-                f"fell back to step {state.step}"
-                if checkpoint
-                else "no other checkpoint is intact, so training starts at step 0"
-            )
-            state.fallbacks.append(f"the checkpoint of step {step_of(name)} ({name}) is damaged: {now}")
+            state.fallbacks.append(f"the checkpoint of step {step_of(name)} ({name}) is damaged: {outcome}")
         return state
 
     def take_steps(self, trained: Trained, batches: Iterator[Any], after_step: Callable[[], None]) -> bool:
         """Trains to the last step, with checkpoints; False if it was asked to stop, or too many batches were bad."""
-        state, config, is_whole = trained.state, self.config, True
-        most_bad = config.max_bad_batches - (0 if trained is self else self.state.bad_batches)
+        state = trained.state
+        max_bad_batches = self.config.max_bad_batches
+        if trained is not self:  # both networks share one allowance
+            max_bad_batches -= self.state.bad_batches
+        is_mid_step = False
         try:
             for batch in batches:
-                if state.step >= trained.num_steps or state.bad_batches > most_bad:
+                if state.step >= trained.num_steps or state.bad_batches > max_bad_batches:
                     break
                 with uninterrupted():
-                    is_whole = False  # during a step, the weights and the optimiser must not be saved
+                    is_mid_step = True
                     self.step(batch, trained)
-                    is_whole = True
+                    is_mid_step = False
                 if self.must_stop:
-                    trained.write_checkpoint()
-                    self.tell({"saved": self.state.step})
+                    self._save_before_stopping(trained)
                     return False
                 after_step()
         except KeyboardInterrupt:
-            if is_whole:
-                trained.write_checkpoint()
-                self.tell({"saved": self.state.step})
+            if not is_mid_step:  # during a step, the weights and the optimiser must not be saved
+                self._save_before_stopping(trained)
             raise
-        if state.bad_batches > most_bad:
+        if state.bad_batches > max_bad_batches:
             self.state.stopped = self.why_stopped(trained)
-        return state.bad_batches <= most_bad
+            return False
+        return True
+
+    def _save_before_stopping(self, trained: Trained) -> None:
+        """Writes a checkpoint and tells the driver, which may be waiting for it."""
+        trained.write_checkpoint()
+        self.tell({"saved": self.state.step})
 
     def step(self, batch: Any, trained: Trained | None = None) -> None:
         """Trains on one batch, by default the loop's own network, and records its metrics, averaged over all ranks."""
         trained = trained or self
-        values, state = trained.update(batch) | {"stop": float(self.ranks.is_asked_to_stop())}, trained.state
+        values = trained.update(batch)
+        # A request to stop travels with the metrics, so that all ranks learn of it in the same step.
+        stop_request = {"stop": float(self.ranks.is_asked_to_stop())}
+        state = trained.state
         state.step += 1
-        state.bad_batches += not math.isfinite(values["gradient_norm"])
-        state.recent.append(mean_over_ranks(values, self.share))
-        self.must_stop = state.recent[-1].pop("stop") > 0 and state.step < trained.num_steps
+        if not math.isfinite(values["gradient_norm"]):
+            state.bad_batches += 1
+        means = mean_over_ranks(values | stop_request, self.share)
+        is_asked_to_stop = means.pop("stop") > 0
+        state.recent.append(means)
+        self.must_stop = is_asked_to_stop and state.step < trained.num_steps
 
     def log_if_due(self, more_values: Callable[[], dict[str, float]] = dict) -> None:
         """Reports progress, and every `log_every_steps` the mean of the recent metrics, with `more_values`."""
         state = self.state
-        if time.monotonic() - self.told_s > SECONDS_BETWEEN_EVENTS:
+        if time.monotonic() - self.last_event_s > SECONDS_BETWEEN_EVENTS:
             self.tell({"reached": state.step})
-        if state.step % self.config.log_every_steps == 0 or state.step == self.num_steps:
+        if is_due(self, self.config.log_every_steps):
             values = mean_of_good(state.recent) | more_values()
             state.history.append(
                 {**values, "bad_batches": float(state.bad_batches), "step": float(state.step)}
@@ -147,44 +159,53 @@ class StepLoop:
 
     def save_if_due(self, trained: Trained) -> None:
         """Writes a checkpoint at its interval, at the last step, and after a notice of preemption."""
-        step = trained.state.step
-        if (
-            self.is_preempted(step)
-            or step % self.config.checkpoint_every_steps == 0
-            or step == trained.num_steps
-        ):
+        if self.is_preempted(trained.state.step) or is_due(trained, self.config.checkpoint_every_steps):
             trained.write_checkpoint()
         self.idle_since_s = time.monotonic()
 
     def is_preempted(self, step: int | None = None) -> bool:
-        """Returns whether a new preemption notice for a machine of this run has arrived since the last check."""
-        if (step or self.state.step) % LOOK_EVERY_STEPS:
+        """Checks for a preemption notice every LOOK_EVERY_STEPS; returns whether a new one has arrived."""
+        step = step or self.state.step
+        if step % LOOK_EVERY_STEPS != 0:
             return False
-        before, self.notice = self.notice, self.ranks.preemption()
-        return self.notice is not None and self.notice != before
+        previous_notice = self.notice
+        self.notice = self.ranks.preemption()
+        return self.notice is not None and self.notice != previous_notice
 
     def tell(self, event: dict[str, object]) -> None:
         """Sends a progress or metrics event to the process that runs the command; only rank 0 sends anything."""
-        self.told_s = time.monotonic()
+        self.last_event_s = time.monotonic()
         if self.share.rank == 0:
             self.events.put(event)
+
+
+def is_due(trained: Trained, every_steps: int) -> bool:
+    """Whether a training has reached a multiple of `every_steps`, or its last step."""
+    return trained.state.step % every_steps == 0 or trained.state.step == trained.num_steps
 
 
 @contextmanager
 def uninterrupted() -> Iterator[None]:
     """Defers Ctrl-C and SIGTERM until the block ends, so that no checkpoint holds a half-applied step."""
     arrived: list[int] = []
-    numbers = (signal.SIGINT, signal.SIGTERM) if current_thread() is main_thread() else ()
-    before = {number: handler for number in numbers if callable(handler := signal.getsignal(number))}
-    for number in before:
+    handlers = _interrupt_handlers()
+    for number in handlers:
         signal.signal(number, lambda number, _: arrived.append(number))
     try:
         yield
     finally:
-        for number, handler in before.items():
+        for number, handler in handlers.items():
             signal.signal(number, handler)
     if arrived:
         signal.raise_signal(arrived[0])
+
+
+def _interrupt_handlers() -> dict[signal.Signals, Callable[..., Any]]:
+    """Returns the Python handlers of Ctrl-C and SIGTERM; none outside the main thread, which alone may replace them."""
+    if current_thread() is not main_thread():
+        return {}
+    handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
+    return {number: handler for number, handler in handlers.items() if callable(handler)}
 
 
 def set_up_training(place: WorkerPlacement) -> None:
@@ -196,4 +217,6 @@ def set_up_training(place: WorkerPlacement) -> None:
 def mean_of_good(recent: list[dict[str, float]]) -> dict[str, float]:
     """Averages each metric over the steps whose metrics are all finite; empty if there is no such step."""
     good = [values for values in recent if all(map(math.isfinite, values.values()))]
-    return {name: float(np.mean([values[name] for values in good])) for name in recent[0]} if good else {}
+    if not good:
+        return {}
+    return {name: float(np.mean([values[name] for values in good])) for name in recent[0]}

@@ -1,7 +1,8 @@
 """Checks a segmenter's masks against the motion in its training videos; `held_out.py` checks other videos."""
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from functools import cached_property
 from statistics import mean
 from typing import Any
@@ -18,22 +19,31 @@ from gwm_model.learning.motion_agreement import is_label_reliable, motion_agreem
 from gwm_model.learning.training import TrainBatch
 from gwm_model.networks.segmenter import Segmenter
 
-MOST_HELD_OUT = 64
+MAX_HELD_OUT_FRAMES = 64
 """The most frames that are held out for validation."""
-ONE_IN = 8
+HOLD_OUT_ONE_IN = 8
 """At most one in this many frames of the dataset is held out."""
 BATCH_FRAMES = 16
 """Validation passes this many frames through the network at once."""
+
+
+def validation_frames(loader: BatchLoader) -> frozenset[int]:
+    """Returns the ids of the evenly spread frames to validate on; the published objective has none."""
+    if loader.config.objective.is_published:
+        return frozenset()
+    num_frames = loader.flow.num_frames
+    # Single frames are trained on all the same, so any number of them can be taken.
+    count = num_frames if loader.flow.is_sampled else num_frames // HOLD_OUT_ONE_IN
+    return frozenset(anchor_positions(num_frames, min(MAX_HELD_OUT_FRAMES, count)))
 
 
 class Validation:
     """Measures `motion_agreement` on sample frames, which are held out of training if they come from clips."""
 
     def __init__(self, loader: BatchLoader):
-        self.loader, num_frames = loader, loader.flow.num_frames
-        if not loader.config.objective.is_published:
-            count = num_frames if loader.flow.is_sampled else num_frames // ONE_IN
-            loader.held_out = frozenset(anchor_positions(num_frames, min(MOST_HELD_OUT, count)))
+        """Makes the loader hold out its `validation_frames`."""
+        self.loader = loader
+        loader.held_out = validation_frames(loader)
 
     @cached_property
     def _batches(self) -> list[TrainBatch]:
@@ -42,50 +52,68 @@ class Validation:
     @torch.no_grad()
     def run(self) -> dict[str, Any]:
         """Returns the summary's `motion_agreement`, `video_agreements`, `disagreeing_videos` and `warning`, if any."""
-        loader, segmenter = self.loader, self.loader.segmenter
         if not self._batches:
             return {}
-        was_training = segmenter.training
-        segmenter.eval()
-        outputs = (regions_of(segmenter, each.to(loader.device)) for each in self._batches)
-        regions, features = map(torch.cat, zip(*outputs, strict=True))
-        rows = defaultdict[str, list[int]](list)
-        for row, frame_id in enumerate(sorted(loader.held_out)):
-            rows[loader.flow.sources([frame_id])[0]].append(row)
-        scores = {
-            video: self._scores(object_masks(segmenter, regions[of_video], features[of_video]), of_video)
-            for video, of_video in rows.items()
-        }
-        segmenter.train(was_training)
-        means = {video: mean(values) for video, values in scores.items() if values}
-        return summarised(means, is_residual=segmenter.residual_head is not None)
+        segmenter = self.loader.segmenter
+        video_agreements = {}
+        with evaluation_mode(segmenter):
+            outputs = (regions_of(segmenter, batch.to(self.loader.device)) for batch in self._batches)
+            regions, features = map(torch.cat, zip(*outputs, strict=True))
+            for video, rows in self._rows_by_video().items():
+                masks = object_masks(segmenter, regions[rows], features[rows])
+                agreements = self._agreements(masks, rows)
+                if agreements:
+                    video_agreements[video] = mean(agreements)
+        return summarised(video_agreements, is_residual=segmenter.residual_head is not None)
 
-    def _scores(self, masks: Tensor, rows: Sequence[int]) -> list[float]:
+    def _rows_by_video(self) -> dict[str, list[int]]:
+        """Returns the rows that each video's frames have in the concatenated batches."""
+        rows = defaultdict[str, list[int]](list)
+        for row, frame_id in enumerate(sorted(self.loader.held_out)):
+            (video,) = self.loader.flow.sources([frame_id])
+            rows[video].append(row)
+        return rows
+
+    def _agreements(self, masks: Tensor, rows: Sequence[int]) -> list[float]:
         """Returns the motion agreement of each of one video's frames, skipping frames in which nothing moves."""
         has_prior = self.loader.general_probe is not None
         scores = []
         for mask, row in zip(masks, rows, strict=True):
-            batch, place = self._batches[row // BATCH_FRAMES], row % BATCH_FRAMES
-            flow = batch.flow[place].to(mask.device).float()
+            batch_number, row_in_batch = divmod(row, BATCH_FRAMES)
+            batch = self._batches[batch_number]
+            flow = batch.flow[row_in_batch].to(mask.device).float()
             label = None
             if batch.pseudo_labels is not None and is_label_reliable(flow, has_prior=has_prior):
-                label = batch.pseudo_labels[place].to(mask.device).float()
+                label = batch.pseudo_labels[row_in_batch].to(mask.device).float()
             scores.append(motion_agreement(mask, flow, label))
         return [score for score in scores if score is not None]
+
+
+@contextmanager
+def evaluation_mode(segmenter: Segmenter) -> Iterator[None]:
+    """Puts a segmenter into evaluation mode for a block, and then back into the mode that it had."""
+    was_training = segmenter.training
+    segmenter.eval()
+    try:
+        yield
+    finally:
+        segmenter.train(was_training)
 
 
 def regions_of(segmenter: Segmenter, batch: TrainBatch) -> tuple[Tensor, Tensor]:
     """Returns a batch's region probabilities [N, K, h, w], and the feature maps by which regions are compared."""
     if batch.features:
-        logits, maps = segmenter.logits(batch.features, batch.images), batch.features
+        maps = batch.features
+        logits = segmenter.logits(maps, batch.images)
     else:
         logits, maps = segmenter.forward_resized(batch.images)
     return logits.softmax(1), segmenter.compared_features(maps)
 
 
 def object_masks(segmenter: Segmenter, regions: Tensor, features: Tensor) -> Tensor:
-    """Returns the object masks [N, h, w] for the `regions_of` frames of one video, without postprocessing."""
-    return ObjectFinder(segmenter=segmenter).decide(regions, features).probability(regions, features) > 0.5
+    """Merges the regions of one video's frames into object masks [N, h, w], without postprocessing."""
+    decision = ObjectFinder(segmenter=segmenter).decide(regions, features)
+    return decision.probability(regions, features) > 0.5
 
 
 def summarised(scores: dict[str, float], *, is_residual: bool) -> dict[str, Any]:

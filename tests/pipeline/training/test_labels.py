@@ -25,6 +25,7 @@ from gwm.training.label_store import FOLDER, LabelStore, encode_label
 from gwm.training.log import Listener
 from gwm.training.loop import TrainJob
 from gwm.training.pseudo_labels import PseudoLabels
+from gwm.training.validation import validation_frames
 from gwm_model.learning.labeller import FrameLabel
 from gwm_model.scene.background import Background
 from tests.fixed_camera import footage
@@ -67,7 +68,7 @@ def test_frames_of_one_view_share_a_background_in_any_order(
 def test_a_unit_of_a_long_video_has_only_the_shards_that_its_background_needs(
     stages: StagesOfPrepare, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pseudo_labels, "MOST_VIDEO_FRAMES", 3)
+    monkeypatch.setattr(pseudo_labels, "MAX_VIDEO_FRAMES", 3)
     monkeypatch.setattr(label_job, "UNIT_FRAMES", 1)
     reader = flow_of(stages, footage(24, visit=range(24))[0], clip_frames=3)
     units = [*label_job.units_of(reader, range(0, 24, 3))]
@@ -84,6 +85,7 @@ def test_an_extended_training_labels_only_the_frames_of_its_new_steps(train_conf
     loader.flow = flow = FlowDataset(
         [ShardEntry(unit="a", source="a", num_rows=10**5)], real.gaps, real.dataset
     )
+    loader.held_out = validation_frames(loader)
     job = TrainJob(config=config, flow=flow, events=Listener(print))
     assert len(label_job.frames_to_read(job, loader)) > 8000
     Checkpoints(f"{config.output}/{CHECKPOINTS}").write(
