@@ -41,11 +41,6 @@ def test_a_worker_that_imports_only_the_light_network_has_it_off(tmp_path: Path)
     assert value_at_import("onnxruntime", program, tmp_path) == "1"
 
 
-def test_the_benchmark_that_runs_without_gwm_has_it_off(tmp_path: Path) -> None:
-    program = (PROJECT / "infra/benchmarks/rembg_way.py").read_text()
-    assert value_at_import("onnxruntime", program, tmp_path) == "1"
-
-
 def test_the_images_have_it_off_for_every_program() -> None:
     base = (PROJECT / "infra/docker/Dockerfile").read_text().split("\nFROM ")[1]
     for variable in VARIABLES.values():

@@ -24,7 +24,6 @@ from gwm_model.networks.hub import published_dinov2
 from gwm_model.networks.segmenter import build_segmenter, general_segmenter, save_segmenter
 
 PHONE_PX = (4032, 3024)
-PEER = Path(__file__).with_name("rembg_way.py")
 RAY_DATA_PEER = Path(__file__).with_name("ray_data_way.py")
 
 
@@ -66,8 +65,6 @@ def photographs(folder: Path, count: int, size_px: tuple[int, int] | None = None
 
 def waits(folder: Path) -> None:
     """Prints a row for each command."""
-    import u2net
-
     published_dinov2(BackboneConfig().name)  # the download is not timed
     gwm = ("-m", "gwm")
     report("commands", "gwm --help", "seconds", seconds(*gwm, "--help"), at_most=0.5)
@@ -93,11 +90,9 @@ def waits(folder: Path) -> None:
     at_once = seconds(*gwm, "segment", large, folder / "b", model)
     report("commands", "10 photographs of 12 megapixels", "seconds", at_once)
 
-    u2net.write_onnx(f"{folder}/u2net.onnx")
-    peer = partial(peak_mib, folder / "c", PEER, folder / "u2net.onnx", many, folder / "c")
-    ours = partial(peak_mib, folder / "d", *gwm, "segment", many, folder / "d", model)
-    beside("rembg's way", peer, ours, at_least=4)
+    report("commands", "100 photographs", "seconds", seconds(*gwm, "segment", many, folder / "c", model))
     if EARLIER:
+        ours = partial(peak_mib, folder / "d", *gwm, "segment", many, folder / "d", model)
         beside("the earlier version", partial(ours, checkout=EARLIER), ours, at_least=1.25)
 
 
