@@ -7,7 +7,6 @@ from functools import partial
 
 from gwm_model.config import BackboneConfig
 from gwm_model.detector.compact.mobilenet import published_mobilenet
-from gwm_model.detector.compact.recipes import RESNET
 from gwm_model.errors import first_line
 from gwm_model.flow.raft_weights import downloaded_checkpoint
 from gwm_model.networks.hub import HUB_FILE, hub_file, published_dinov2
@@ -23,7 +22,7 @@ def main(arguments: Sequence[str] = ()) -> None:
     parser.add_argument(
         "--paper", action="store_true", help="also the DINO networks of the published configs"
     )
-    of_timm = (RESNET.backbone, *(PAPER_BACKBONES if parser.parse_args(arguments).paper else ()))
+    of_timm = PAPER_BACKBONES if parser.parse_args(arguments).paper else ()
     downloads: dict[str, Callable[[], object]] = {
         "DINOv2": partial(published_dinov2, BackboneConfig().name),
         "SAM 2": published_sam,

@@ -20,8 +20,7 @@ from gwm_model.detector.compact.familiarity import judged_within_regions
 from gwm_model.detector.compact.masks import CompactOutput
 from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.compact.network import STRIDE_PX, Cells, CompactNetwork
-from gwm_model.detector.compact.recipes import LIGHT
-from gwm_model.detector.compact.scale import MULTIPLE_PX, AreaResizer, BilinearResizer, Pyramid
+from gwm_model.detector.compact.scale import MULTIPLE_PX, Pyramid
 from gwm_model.detector.interface import DecodingRequest, DetectorOutput
 from gwm_model.detector.objects import Category, Instance
 from gwm_model.images import Downscaled, Image, InputSize, as_pixels, batches_by_key
@@ -56,7 +55,7 @@ class CompactPredictor(Predictor):
     def to(self, device: str) -> Self:
         """Returns a predictor with its own fused network on a device."""
         network = self.detector.network.fused().to(device)
-        suits_onnx = network.recipe == LIGHT and torch.device(device).type == "cpu"
+        suits_onnx = network.recipe.has_onnx_network and torch.device(device).type == "cpu"
         return replace(self, network=network, onnx_network=_in_onnx_runtime(network) if suits_onnx else None)
 
     @property
@@ -82,8 +81,7 @@ class CompactPredictor(Predictor):
     @property
     def downscaler(self) -> Downscaler:
         """Resizes images to the network's input."""
-        resizer = BilinearResizer if self.network.recipe == LIGHT else AreaResizer
-        return resizer(self.pyramid.side_px)
+        return self.network.recipe.resizer(self.pyramid.side_px)
 
     def predict(
         self,
@@ -151,7 +149,7 @@ class CompactPredictor(Predictor):
                 embedding=embedding.numpy(),
                 is_unfamiliar=self._is_unfamiliar(embedding),
                 separates_classes=self.detector.separates_classes,
-                is_light=self.network.recipe == LIGHT,
+                decodes_quickly=self.network.recipe.decodes_quickly,
             )
             for index, embedding in enumerate(embeddings[0])
         ]

@@ -1,13 +1,12 @@
 """The compact detector as a kind of model: those of `gwm distill`."""
 
 from collections.abc import Mapping
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from gwm_model.config import COMPACT_KEY
-from gwm_model.detector.compact.recipes import LIGHT
-from gwm_model.detector.compact.scale import BilinearResizer, Pyramid
+from gwm_model.detector.compact.recipes import RECIPES, RESNET
+from gwm_model.detector.compact.scale import Pyramid
 from gwm_model.models.interface import Capabilities
 
 if TYPE_CHECKING:  # it imports torch
@@ -16,21 +15,17 @@ if TYPE_CHECKING:  # it imports torch
 
 def capabilities(description: Mapping[str, Any]) -> Capabilities:
     """Returns what a compact detector can do."""
-    of_resnet = Capabilities(
+    settings = description[COMPACT_KEY]
+    recipe = RECIPES.get(settings.get("network"), RESNET)  # `load` refuses a network that it does not know
+    exporters = {"onnx": "gwm_model.extras.export_compact:onnx_file"}
+    if recipe.has_onnx_network:
+        exporters["onnx_network"] = "gwm_model.extras.export_compact:onnx_network_file"
+    return Capabilities(
         name="a compact detector",
-        own_scale=Pyramid(**description[COMPACT_KEY]["pyramid"]),
-        exporters={"onnx": "gwm_model.extras.export_compact:onnx_file"},
-    )
-    if description[COMPACT_KEY].get("network") != LIGHT.name:
-        return of_resnet
-    return replace(
-        of_resnet,
-        own_resizer=BilinearResizer,
-        describes_objects=True,
-        exporters={
-            **of_resnet.exporters,
-            "onnx_network": "gwm_model.extras.export_compact:onnx_network_file",
-        },
+        own_scale=Pyramid(**settings["pyramid"]),
+        own_resizer=recipe.resizer,
+        describes_objects=recipe.describes_objects,
+        exporters=exporters,
     )
 
 

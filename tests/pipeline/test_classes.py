@@ -35,6 +35,7 @@ from gwm.resume.verify import verify
 from gwm_model.detector.compact.masks import CompactOutput
 from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.compact.network import CompactNetwork
+from gwm_model.detector.compact.recipes import RESNET
 from gwm_model.detector.compact.scale import Pyramid
 from gwm_model.detector.interface import DecodingRequest
 from gwm_model.detector.objects import Category, Instance
@@ -59,7 +60,7 @@ def coloured_objects(output: CompactOutput, request: DecodingRequest) -> list[In
 
 def save_model(folder: Path, classes: tuple[Category, ...]) -> None:
     folder.mkdir()
-    network = CompactNetwork(max(1, len(classes)))
+    network = CompactNetwork(max(1, len(classes)), recipe=RESNET)
     CompactDetector(network=network, pyramid=Pyramid(side_px=96), classes=classes).save_pretrained(folder)
 
 

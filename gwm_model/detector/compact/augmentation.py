@@ -7,7 +7,6 @@ import numpy as np
 
 from gwm_model.detector.augmentation import random_factor
 from gwm_model.detector.compact.pieces import Piece
-from gwm_model.detector.compact.recipes import Recipe
 from gwm_model.detector.labels.image import UNKNOWN_CLASS, LabelledImage
 from gwm_model.images import Image
 from gwm_model.postprocessing.boxes import area, centre, intersections
@@ -65,12 +64,11 @@ def random_crop(piece: Piece, side_px: int, target: int | None, random: np.rando
     ).only(is_kept)
 
 
-def randomly_mirrored(crop: LabelledImage, recipe: Recipe, random: np.random.Generator) -> LabelledImage:
+def randomly_mirrored(crop: LabelledImage, random: np.random.Generator) -> LabelledImage:
     """Mirrors half of all crops. A mirror image may be of another class, as a left hand is of a right one."""
     if random.random() >= 0.5:
         return crop
-    if recipe.separates_classes:
-        crop = replace(crop, classes=np.full_like(crop.classes, UNKNOWN_CLASS))
+    crop = replace(crop, classes=np.full_like(crop.classes, UNKNOWN_CLASS))
     return crop.mirrored()
 
 

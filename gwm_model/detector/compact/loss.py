@@ -10,7 +10,6 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from gwm_model.detector.compact.network import STRIDE_PX, Cells
-from gwm_model.detector.compact.recipes import RESNET, Recipe
 from gwm_model.detector.compact.workers import num_workers, sum_over_workers
 from gwm_model.detector.labels.image import UNKNOWN_CLASS, LabelledImage
 from gwm_model.detector.loss import enclosed_area, intersection_and_union
@@ -53,9 +52,9 @@ class Batch(NamedTuple):
     """The inverse of the size of the object that a cell shows, or 0."""
 
     @staticmethod
-    def of(crops: Sequence[LabelledImage], recipe: Recipe = RESNET) -> "Batch":
+    def of(crops: Sequence[LabelledImage]) -> "Batch":
         """Computes the targets of some crops of one size."""
-        targets = [_targets(crop, recipe) for crop in crops]
+        targets = [_targets(crop) for crop in crops]
         stacked = (torch.from_numpy(np.stack(arrays)) for arrays in zip(*targets, strict=True))
         return Batch(*(tensor.float() if tensor.dtype == torch.float64 else tensor for tensor in stacked))
 
@@ -87,7 +86,7 @@ def _around_nested(remoteness: Float[np.ndarray, "P N"], points: np.ndarray, box
     return moved
 
 
-def _targets(crop: LabelledImage, recipe: Recipe) -> tuple[np.ndarray, ...]:
+def _targets(crop: LabelledImage) -> tuple[np.ndarray, ...]:
     """Returns one crop's values for the fields of `Batch`."""
     grid = [side // STRIDE_PX for side in crop.size_px]
     points = (np.indices(grid)[::-1].reshape(2, -1).T + 0.5) * STRIDE_PX
@@ -97,8 +96,7 @@ def _targets(crop: LabelledImage, recipe: Recipe) -> tuple[np.ndarray, ...]:
     certainties = np.concatenate([[1.0], crop.certainties])
     radii = np.maximum(CENTRE_RADIUS * (boxes[:, 2:] - boxes[:, :2]), MIN_RADIUS_PX)
     remoteness = np.square((points[:, None] - centre(boxes)) / radii).sum(2)
-    if recipe.separates_classes:
-        remoteness = _around_nested(remoteness, points, boxes)
+    remoteness = _around_nested(remoteness, points, boxes)
     is_near = remoteness.min(1) < 1
     # Where the centres of two objects meet, the cells go to the more certain one, or to the smaller, which has few.
     nearest = np.where(remoteness < 1, (1 + remoteness) * size(boxes) / certainties, np.inf).argmin(1)

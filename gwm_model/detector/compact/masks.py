@@ -41,8 +41,8 @@ class CompactOutput:
     is_unfamiliar: bool
     """Whether the image is unlike all that the detector was trained on."""
     separates_classes: bool = False
-    is_light: bool = False
-    """Whether it is decoded in the quicker way of a light detector. That would change the objects of a ResNet."""
+    decodes_quickly: bool = False
+    """As in `Recipe`. The two ways of decoding give slightly different objects."""
 
     def decode(self, request: DecodingRequest) -> list[Instance]:
         """Returns the image's objects, the most confident first. No pixel belongs to two of them."""
@@ -54,7 +54,9 @@ class CompactOutput:
             within=request.within,
             area_cost=AREA_COST if self.separates_classes else 0.0,
         )
-        masks = votes.masks_by_cells(candidates) if self.is_light else votes.masks_by_pixels(candidates)
+        masks = (
+            votes.masks_by_cells(candidates) if self.decodes_quickly else votes.masks_by_pixels(candidates)
+        )
         instances = []
         for candidate, in_box in zip(candidates, masks, strict=True):
             rows, columns = around(in_box)
@@ -82,7 +84,7 @@ class CompactOutput:
             self.threshold,
             lowest,
             separates_classes=self.separates_classes,
-            nms=opencv_nms if self.is_light else torchvision_nms,
+            nms=opencv_nms if self.decodes_quickly else torchvision_nms,
         )
         boxes = in_image(found.boxes, torch.tensor(self.input_px[::-1]), torch.tensor(request.size_px[::-1]))
         columns = found.confidences.tolist(), found.class_indices.tolist(), found.levels.tolist()

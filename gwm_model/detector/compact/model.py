@@ -14,7 +14,7 @@ from torch import Tensor
 
 from gwm_model.config import COMPACT_KEY, CONFIG_FILE, MIN_CONFIDENCE, WEIGHTS_FILE, require
 from gwm_model.detector.compact.network import CompactNetwork
-from gwm_model.detector.compact.recipes import RECIPES, RESNET
+from gwm_model.detector.compact.recipes import RECIPES
 from gwm_model.detector.compact.scale import Pyramid
 from gwm_model.detector.objects import Category
 from gwm_model.errors import first_line
@@ -63,8 +63,8 @@ class CompactDetector:
 
     def description(self) -> dict[str, Any]:
         """Returns the content of its segmenter.json."""
-        # The description is part of a model's digest, and that of a ResNet has never named its network.
-        network = {} if self.network.recipe == RESNET else {"network": self.network.recipe.name}
+        name = self.network.recipe.name
+        network = {"network": name} if name else {}
         return {
             "format_version": FORMAT_VERSION,
             COMPACT_KEY: {
@@ -86,7 +86,7 @@ def load_compact_detector(folder: Path) -> CompactDetector:
         description = json.loads((folder / CONFIG_FILE).read_text())
         require(description["format_version"] == FORMAT_VERSION, "a later version of gwm has written it")
         settings = description[COMPACT_KEY]
-        name = settings.get("network", RESNET.name)
+        name = settings.get("network")
         require(name in RECIPES, f"its network, {name}, needs a later version of gwm")
         classes = tuple(Category(int(entry["id"]), str(entry["name"])) for entry in description["classes"])
         weights = load_file(folder / WEIGHTS_FILE)

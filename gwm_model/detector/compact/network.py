@@ -69,22 +69,27 @@ class _Backbone(NamedTuple):
     """The layers down to stride 4. They keep their pretrained weights, which saves a third of a training step."""
 
 
-def _backbone(recipe: Recipe, weights: str) -> _Backbone:
-    if recipe.backbone == LIGHT.backbone:
-        mobilenet = pretrained_mobilenet() if weights == "pretrained" else MobileNet()
-        return _Backbone(mobilenet, mobilenet.channels, ("stem", "stages.0"))
-    config = BackboneConfig(name=recipe.backbone, blocks=(1, 2, 3), weights=weights)
+def _mobilenet(weights: str) -> _Backbone:
+    mobilenet = pretrained_mobilenet() if weights == "pretrained" else MobileNet()
+    return _Backbone(mobilenet, mobilenet.channels, frozen_layers=("stem", "stages.0"))
+
+
+def _resnet(weights: str) -> _Backbone:
+    config = BackboneConfig(name=RESNET.backbone, blocks=(1, 2, 3), weights=weights)
     resnet = create_network(config, is_transformer=False)
-    return _Backbone(resnet, resnet.feature_info.channels(), ("conv1", "bn1", "layer1"))
+    return _Backbone(resnet, resnet.feature_info.channels(), frozen_layers=())  # it is never trained
+
+
+_BACKBONES = {LIGHT.backbone: _mobilenet, RESNET.backbone: _resnet}
 
 
 class CompactNetwork(nn.Module):
     """RGB images of any size, from 0 to 255 -> `Cells`. Raises ValueError if pretrained weights cannot be had."""
 
-    def __init__(self, num_classes: int = 1, weights: str = "none", recipe: Recipe = RESNET) -> None:
+    def __init__(self, num_classes: int = 1, weights: str = "none", recipe: Recipe = LIGHT) -> None:
         super().__init__()
         self.recipe = recipe
-        self.backbone, stage_channels, self._frozen_layers = _backbone(recipe, weights)
+        self.backbone, stage_channels, self._frozen_layers = _BACKBONES[recipe.backbone](weights)
         for name in self._frozen_layers:
             self.backbone.get_submodule(name).requires_grad_(False)
         width = recipe.channels

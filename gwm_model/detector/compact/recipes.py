@@ -1,17 +1,21 @@
-"""The two recipes of a compact detector: its network, and what differs in its training and decoding.
+"""The two recipes of a compact detector: its network, and how that is run and decoded.
 
-A detector stores the name of its recipe. This module needs no torch.
+Only LIGHT is trained. RESNET is kept so that the detectors of earlier versions find the same objects as before.
+This module needs no torch.
 """
 
 from dataclasses import dataclass
+
+from gwm_model.detector.compact.scale import AreaResizer, BilinearResizer
+from gwm_model.stills import Downscaler
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Recipe:
     """A network with its tuned values."""
 
-    name: str
-    """The network's name in segmenter.json."""
+    name: str | None
+    """The network's name in segmenter.json. The first network has none, and one would change its models' digests."""
     backbone: str
     """The pretrained weights, as timm names them."""
     channels: int
@@ -21,20 +25,29 @@ class Recipe:
     embedded_stage: int
     """The backbone's stage whose mean features describe a scene. Training leaves the light network's last stage with
     about the same mean for all scenes, and its frozen first stage hardly notices how many objects there are."""
-    learning_rate: float
+    resizer: type[Downscaler]
+    """What resizes images to the network's input."""
     separates_classes: bool
-    """Whether mirrored crops teach no class, each class is trained at its own size, and objects of different classes
-    may lie on each other."""
+    """Whether objects of different classes may lie on each other."""
+    decodes_quickly: bool
+    """Whether OpenCV suppresses its boxes and cells vote for its masks. If not, torchvision and pixels do."""
+    has_onnx_network: bool
+    """Whether gwm can build the bare network as an ONNX graph, which it runs on CPUs and exports."""
+    describes_objects: bool
+    """Whether the appearance of objects, which tracking needs, is taken from the network's input."""
 
 
 RESNET = Recipe(
-    name="resnet18",
+    name=None,
     backbone="resnet18.a1_in1k",
     channels=64,
     margin_px=144,
     embedded_stage=2,
-    learning_rate=2e-3,
+    resizer=AreaResizer,
     separates_classes=False,
+    decodes_quickly=False,
+    has_onnx_network=False,
+    describes_objects=False,
 )
 LIGHT = Recipe(
     name="mobilenetv3",
@@ -42,7 +55,10 @@ LIGHT = Recipe(
     channels=32,
     margin_px=176,
     embedded_stage=0,
-    learning_rate=6e-3,
+    resizer=BilinearResizer,
     separates_classes=True,
+    decodes_quickly=True,
+    has_onnx_network=True,
+    describes_objects=True,
 )
 RECIPES = {recipe.name: recipe for recipe in (RESNET, LIGHT)}

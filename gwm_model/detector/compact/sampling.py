@@ -16,7 +16,6 @@ from gwm_model.detector.compact.augmentation import (
     recoloured,
 )
 from gwm_model.detector.compact.pieces import Piece
-from gwm_model.detector.compact.recipes import RESNET, Recipe
 from gwm_model.detector.labels.image import LabelledImage
 
 
@@ -101,14 +100,12 @@ class CropSampler:
         examples: Sequence[PieceEntry],
         read: Callable[[str], Piece],
         side_px: int,
-        recipe: Recipe = RESNET,
         example_share: float = SAMPLING.example_share,
     ) -> None:
         self._example_share = example_share
         self._pseudo_labelled = CropPool(pseudo_labelled or examples, read, side_px)
         self._examples = CropPool(examples, read, side_px) if examples else self._pseudo_labelled
         self._side_px = side_px
-        self._recipe = recipe
 
     def crop(self, seed: Sequence[int], piece_seed: Sequence[int] | None = None) -> LabelledImage:
         """Returns the augmented crop of a seed. Crops with the same `piece_seed` come from the same pieces."""
@@ -118,10 +115,8 @@ class CropSampler:
             return LabelledImage.empty(clutter(self._side_px, random))
         pool = self._examples if choosing.random() < self._example_share else self._pseudo_labelled
         crop = pool.draw(choosing, random, is_aimed=choosing.random() < SAMPLING.aimed_share)
-        crop = randomly_mirrored(crop, self._recipe, random)
+        crop = randomly_mirrored(crop, random)
         if random.random() < SAMPLING.pasted_share:
-            donor = randomly_mirrored(
-                self._examples.draw(choosing, random, is_aimed=True), self._recipe, random
-            )
+            donor = randomly_mirrored(self._examples.draw(choosing, random, is_aimed=True), random)
             crop = pasted(crop, donor, random)
         return recoloured(crop, random)

@@ -22,8 +22,9 @@ from gwm_model.networks.precision import autocast
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CompactTrainingSettings:
-    """The tuned values of AdamW. The learning rates rise linearly, stay at the recipe's, and fall linearly to zero."""
+    """The tuned values of AdamW. The learning rates rise linearly, stay level, and fall linearly to zero."""
 
+    learning_rate: float = 6e-3
     backbone_rate_factor: float = 0.25
     """The pretrained backbone gets this share of the learning rate."""
     weight_decay: float = 0.02
@@ -43,7 +44,7 @@ def make_optimizer(network: CompactNetwork) -> torch.optim.Optimizer:
         {"params": backbone, RATE_FACTOR: TRAINING.backbone_rate_factor},
         {"params": head},
     ]
-    return make_adamw(groups, network.recipe.learning_rate, weight_decay=TRAINING.weight_decay, fused=True)
+    return make_adamw(groups, TRAINING.learning_rate, weight_decay=TRAINING.weight_decay, fused=True)
 
 
 def train_step(

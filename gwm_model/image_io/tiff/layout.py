@@ -98,8 +98,6 @@ class TiffLayout:
     frames: Sequence[Frame]
     axes: str = ""
     """The axes as they are read, such as TYX."""
-    stored_axes: str = ""
-    """The axes as the file names them."""
     are_axes_given: bool = False
     """Whether the user has named the axes."""
     is_cut_off: bool = False
@@ -326,7 +324,6 @@ def _of_array(
     return replace(
         layout,
         axes=codes,
-        stored_axes=codes_of(stored),
         are_axes_given=reading.is_given,
         notes=[*reading.notes, *layout.notes],
     )

@@ -7,7 +7,7 @@ from typing import IO
 
 from gwm_model.image_io.tiff.axes import CHANNELS, SAMPLES, as_option
 from gwm_model.image_io.tiff.layout import Frame, TiffLayout, read_layout
-from gwm_model.image_io.tiff.opacity import Samples, Verdict, judge
+from gwm_model.image_io.tiff.opacity import Verdict, judge
 from gwm_model.image_io.tiff.pixels import TiffFrame, TiffFrameReader
 from gwm_model.image_io.tiff.stream import TiffError, TiffStream
 from gwm_model.images import anchor_positions
@@ -53,12 +53,6 @@ class TiffReader:
         """Decodes a frame of `layout`, which another process may have found."""
         with self._stream.parsing():
             return self._frames.read(frame)
-
-    def marked_band(self, frame: Frame) -> Samples | None:
-        """Decodes the band [H, W] that a frame marks as opacity, as it is stored; None if it has none."""
-        with self._stream.parsing():
-            marked = self._frames.opacity_band(frame)
-            return None if marked is None else self._frames.samples(frame[0][0])[..., marked[1].position]
 
     def close(self) -> None:
         """Frees the cached parts of the file, and leaves the file open."""

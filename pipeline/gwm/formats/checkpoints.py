@@ -61,6 +61,11 @@ class Checkpoint:
     name: str
     content: bytes
 
+    @property
+    def has_probe(self) -> bool:
+        """Whether it holds a residual head with a linear probe."""
+        return "weights.head.probe.weight" in _header(self.content)
+
 
 class Checkpoints:
     """The checkpoints in a folder or bucket prefix. Only the two newest that this run wrote or verified are kept."""
@@ -114,7 +119,7 @@ def segmenter_of(output: str, checkpoint: Checkpoint) -> Segmenter:
         segmenter = fresh_segmenter(load_config(SegmenterConfig, None, [*as_overrides(values)]))
     stored = load(checkpoint.content)
     weights = {name.removeprefix("weights."): stored[name] for name in stored if name.startswith("weights.")}
-    if "head.probe.weight" in weights and segmenter.residual_head is not None:
+    if checkpoint.has_probe and segmenter.residual_head is not None:
         segmenter.residual_head.add_probe()
     needed = {name for name in trained_weights(segmenter) if not name.startswith("instance_head.")}
     if missing := needed - weights.keys():

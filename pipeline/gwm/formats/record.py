@@ -10,8 +10,14 @@ from gwm.common.errors import GwmError, parsing
 from gwm.common.fingerprint import Scalar, digest
 from gwm.config import DecodeLimits
 from gwm.formats import ownership
+from gwm.formats.settings import (
+    DISTILLATION_KEY,
+    TRAINING_KEYS,
+    OutputSettings,
+    keys_of_new_output,
+    settings_of,
+)
 from gwm.formats.settings import Kind as Kind
-from gwm.formats.settings import OutputSettings, keys_of_new_output, settings_of
 from gwm.inputs.archives import ALL_FIELDS
 from gwm.io import storage
 from gwm_model.detector.objects import Category
@@ -55,6 +61,10 @@ class DatasetRecord:
     root: str = ""
     naming: Naming = "full"
     method: int = MASK_METHOD
+    is_older_training: bool = False
+    """For the output of a training: whether it began with an older method."""
+    is_older_distillation: bool = False
+    """For the output of a distillation: whether its temporary files are those of an older method."""
     kept_types: tuple[tuple[str, str], ...] = ()
     """The masks' `keep_columns`, each with its Arrow type."""
     settings: OutputSettings = field(default_factory=OutputSettings)
@@ -170,6 +180,7 @@ def parse_record(encoded: bytes) -> DatasetRecord:
     """Parses a dataset.json that any version of gwm wrote."""
     found = json.loads(encoded)
     values = {**found["config"]}
+    is_model = found["kind"] == "model"
     return DatasetRecord(
         kind=found["kind"].strip(),
         schema_version=found.get("schema_version"),
@@ -178,6 +189,8 @@ def parse_record(encoded: bytes) -> DatasetRecord:
         root=str(found.get("root", "")),
         naming=found.get("names", "released"),
         method=found.get("method", 1),
+        is_older_training=is_model and not all(found.get(key) for key in TRAINING_KEYS),
+        is_older_distillation=is_model and not found.get(DISTILLATION_KEY),
         kept_types=tuple((name, kind) for name, kind in found.get("kept_types", ())),
         settings=settings_of(found),
         frames_as_stills=bool(values.get("frames_as_stills")),

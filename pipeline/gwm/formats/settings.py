@@ -1,8 +1,11 @@
-"""The settings that an output keeps from its first run, so that all its results are made alike.
+"""The settings that an output keeps from its first run, so that all its results fit together.
 
 They are no options: a new output gets the defaults. `settings_of` derives those of an existing output from the keys
-that its dataset.json has or lacks, and is the only code that knows which release introduced what. To change a result
-for new outputs only, add a setting here, and a key for it to `keys_of_new_output`.
+that its dataset.json has or lacks. This module alone knows which release introduced which key.
+
+A changed method needs a setting only if it changes columns, names or the identity of units. Then add one here, and a
+key for it to `keys_of_new_output`. After any other change, an older output goes on with the current method and says so,
+even if it must redo temporary work. Some settings are older than this rule.
 """
 
 from collections.abc import Mapping
@@ -10,12 +13,11 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 Kind = Literal["flow", "masks", "model"]
-TiffCheck = Literal["decoding", "assumptions"]
-"""A search for results of misread TIFFs. `decoding` finds those whose axes and bands were ignored. `assumptions` finds
-those with a wrong guess about unnamed axes, the main image, a fourth band or pixels without data."""
 
-TIFF_CHECKS: Mapping[TiffCheck, str] = {"decoding": "tiff_axes", "assumptions": "tiff_assumptions"}
-"""For each check, the key in dataset.json of the outputs that do not need it."""
+TRAINING_KEYS = ("probe", "steps_follow_batch", "teacher")
+"""A training whose dataset.json lacks one of these keys began with an older method."""
+DISTILLATION_KEY = "light_detector"
+"""A distillation whose dataset.json lacks this key began with an older method, in which a teacher trained a ResNet."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,23 +44,6 @@ class OutputSettings:
     even_sampling_px: int = 0
     """Videos whose frames together have at most so many pixels are sampled evenly all the same."""
 
-    # Training
-    trains_probe: bool = True
-    """Whether the default head gets a linear probe, and some videos are held out to judge it."""
-    scales_steps_with_batch: bool = True
-    """Whether the default number of steps falls as the batch grows."""
-    keeps_initial_instance_head: bool = True
-    """Whether the instance head of the initial model is trained further, and not replaced by a new one."""
-    may_label_with_sam: bool = True
-    """Whether SAM 2 may outline the instance head's labels. If not, they are connected components."""
-    calibrates_instance_head: bool = True
-
-    # Distillation
-    distills_light_network: bool = True
-    """Whether a teacher's labels train the light network, with steps that grow with the examples. If not, a ResNet."""
-    corrects_labels_by_motion: bool = True
-    """Whether what moves in the videos corrects the teacher's labels, unless there are examples."""
-
     # Masks
     allows_int8: bool = True
     """Whether `precision=auto` may choose int8."""
@@ -82,18 +67,18 @@ class OutputSettings:
     """Whether each video with results is checked once, and recomputed if its frames were numbered otherwise."""
     keeps_frames_of_begun_videos: bool = False
     """Whether a video with results keeps its choice of frames, where its time stamps would now give another."""
-    due_tiff_checks: tuple[TiffCheck, ...] = ()
-    """The checks that each TIFF with results must pass once. The recorded value range is doubtful if there are any."""
+    due_tiff_checks: bool = False
+    """Whether each TIFF with results is computed once more, as it may have been misread. So may the value range."""
     rechecks_range_of_all_formats: bool = False
     """Whether that range is also compared with inputs that are no TIFFs, in which it may miss sparse objects."""
 
 
 def keys_of_new_output(kind: Kind) -> dict[str, bool]:
     """Returns the keys of dataset.json for which `settings_of` gives the defaults."""
-    of_all = ("samples", "layouts", "recordings", *TIFF_CHECKS.values())
+    of_all = ("samples", "layouts", "recordings", "tiff_axes", "tiff_assumptions")
     of_videos = ("frames_as_shown", "times_as_shown")
     of_kind = {
-        "model": ("probe", "steps_follow_batch", "teacher", "light_detector"),
+        "model": (*TRAINING_KEYS, DISTILLATION_KEY),
         "flow": (*of_videos, "keyframes"),
         "masks": (*of_videos, "auto_int8", "keys", "times", "object_scores", "few_shapes"),
     }
@@ -118,13 +103,6 @@ def settings_of(record: Mapping[str, Any]) -> OutputSettings:
         groups_recordings=has("recordings"),
         samples_keyframes=has("keyframes"),
         even_sampling_px=int(record["config"].get("even_sampling_px", 0)),
-        trains_probe=has("probe"),
-        scales_steps_with_batch=has("steps_follow_batch"),
-        keeps_initial_instance_head=has("teacher"),
-        may_label_with_sam=has("teacher"),
-        calibrates_instance_head=has("teacher"),
-        distills_light_network=has("light_detector"),
-        corrects_labels_by_motion=has("light_detector"),
         allows_int8=has_if_masks("auto_int8"),
         prepares_stills_as_frames=not has_if_masks("few_shapes"),
         writes_keys=has_if_masks("keys"),
@@ -135,6 +113,6 @@ def settings_of(record: Mapping[str, Any]) -> OutputSettings:
         converts_roi_units=has("times_as_shown"),
         rechecks_frame_numbers=not has("frames_as_shown"),
         keeps_frames_of_begun_videos=not has("times_as_shown"),
-        due_tiff_checks=tuple(check for check, key in TIFF_CHECKS.items() if not has(key)),
+        due_tiff_checks=not has("tiff_assumptions"),
         rechecks_range_of_all_formats=not has("tiff_axes"),
     )

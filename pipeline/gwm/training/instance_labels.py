@@ -77,11 +77,10 @@ class Labels(NamedTuple):
     """The objects that are fit to be pasted, by video."""
 
 
-def load_sam_for_labels(config: TrainConfig, *, may_use: bool) -> Sam | None:
+def load_sam_for_labels(config: TrainConfig) -> Sam | None:
     """Loads SAM 2 if a training may need it, and at its first start records which labels it can have."""
     record = read_instance_record(config.output)
-    allowed = config.instance_labels if may_use else "components"
-    labels = record.labels if record else allowed
+    labels = record.labels if record else config.instance_labels
     sam = None
     try:
         if labels != "components":

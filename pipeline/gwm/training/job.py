@@ -11,9 +11,15 @@ from gwm.engine.resolve import resolve
 from gwm.engine.run import Run, SharedOptions, uses_ray
 from gwm.engine.workload import Workload
 from gwm.formats import layouts, ownership
-from gwm.formats.checkpoints import CHECKPOINTS, INITIAL_MODEL, Checkpoints, TrainingState, step_of
+from gwm.formats.checkpoints import (
+    CHECKPOINTS,
+    INITIAL_MODEL,
+    Checkpoint,
+    Checkpoints,
+    TrainingState,
+    step_of,
+)
 from gwm.formats.flow_reader import (
-    STEP_FRAMES,
     FlowDataset,
     flow_as_begun,
     flow_of_training,
@@ -21,6 +27,7 @@ from gwm.formats.flow_reader import (
     open_training_flow,
     steps_for,
 )
+from gwm.formats.instance_record import read_instance_record
 from gwm.formats.model import Model, with_original_architecture, write_segmenter
 from gwm.formats.record import DatasetRecord, read_record, update_record
 from gwm.io import config_paths, storage
@@ -36,6 +43,11 @@ from gwm.training.steps import set_up_training
 from gwm_model.config import CONFIG_FILE, BackboneConfig
 from gwm_model.networks.segmenter import Segmenter
 
+Start = Literal["new", "resumed", "extended", "finished"]
+"""How a run finds its training. An extended one is asked for more steps than it began with."""
+INSTANCE_CHECKPOINTS = ownership.Layout(folders={"instances": rf"\d+/{layouts.CHECKPOINT}"})
+"""The instance head's checkpoints in a training's output."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrainingPlan:
@@ -49,6 +61,8 @@ class TrainingPlan:
     workload: Workload
     is_finished: bool
     """Whether an earlier run has already completed this training."""
+    may_hold_out_videos: bool = True
+    """False if the training resumes from a checkpoint that may have learned from all videos."""
 
     @property
     def trains_instances(self) -> bool:
@@ -68,124 +82,192 @@ def begin_training(config: TrainConfig, *, adds_probe: bool = True) -> TrainingP
 
     A default head needs its probe only for new scenes, so a job that segments its own training videos adds none.
     """
-    flow, existing = open_training_flow(config.flow), read_record(config.output)
-    begun = existing and flow_as_begun(storage.absolute(config.output), flow)
-    start = start_of(config, existing, begun or flow)
-    workload, is_finished = Workload(training_workers=config.num_workers), start == "finished"
+    flow = open_training_flow(config.flow)
+    existing = read_record(config.output)
+    begun_flow = flow_as_begun(storage.absolute(config.output), flow) if existing else None
+    start = start_of(config, existing, begun_flow or flow)
+    is_finished = start == "finished"
+    workload = Workload(training_workers=config.num_workers)
     job = training_job(config, existing, has_network=not is_finished)
     if not is_finished and not uses_ray(workload, SharedOptions.of(config).cluster):
         set_up_training(job.config.placement.train_worker)
     segmenter = initial_segmenter(job.config, job.model)
-    if segmenter.instance_head is not None and not segmenter.config.backbone.frozen:
-        say(
-            "gwm: warning: the initial model's instance head cannot be kept, because its backbone is trained too."
-        )
-        segmenter.instance_head = segmenter.class_name = segmenter.class_id = None
-    elif segmenter.is_fitted_to_boxes:
-        say("gwm: the initial model's instance head was fitted to examples, and is kept as it is.")
-    elif existing is not None and not existing.settings.keeps_initial_instance_head:
-        segmenter.instance_head = None
+    _keep_or_drop_instance_head(segmenter)
 
     if existing is not None:
-        _continue_output(job, existing, is_extended=start == "extended")
+        _continue_output(job, existing, start)
     job = job.begin()
-    flow = begun or flow_of_training(job.output.url, flow)
+    flow = begun_flow or flow_of_training(job.output.url, flow)
 
-    if adds_probe and job.output.record.settings.trains_probe and segmenter.residual_head is not None:
+    lacks_probe = _older_checkpoint_lacks_probe(config.output, existing)
+    if adds_probe and not lacks_probe and segmenter.residual_head is not None:
         segmenter.residual_head.add_probe()
     has_probe = segmenter.object_probe is not None
-    num_steps = config.num_steps or _steps(config, flow, existing, has_probe=has_probe)
+    num_steps = config.num_steps or _steps_for_flow(config, flow, existing, has_probe=has_probe)
     config = replace(job.config, num_steps=num_steps)
     if job.model is not None:
         config = replace(config, segmenter=segmenter.config)
         if not is_finished and adds_probe:
             write_segmenter(segmenter, ownership.mark_nested(storage.join(job.output.url, INITIAL_MODEL)))
-    job = replace(job, config=config, values={**job.values, "num_steps": num_steps})
-    return TrainingPlan(job=job, flow=flow, segmenter=segmenter, workload=workload, is_finished=is_finished)
+    return TrainingPlan(
+        job=replace(job, config=config, values={**job.values, "num_steps": num_steps}),
+        flow=flow,
+        segmenter=segmenter,
+        workload=workload,
+        is_finished=is_finished,
+        may_hold_out_videos=not lacks_probe,
+    )
 
 
-def start_of(
-    config: TrainConfig, existing: DatasetRecord | None, flow: FlowDataset
-) -> Literal["new", "resumed", "extended", "finished"]:
+def _keep_or_drop_instance_head(segmenter: Segmenter) -> None:
+    """Drops an initial model's instance head if training will change its features; says so, or that examples stay."""
+    if segmenter.instance_head is not None and not segmenter.config.backbone.frozen:
+        say(
+            "gwm: warning: the initial model's instance head cannot be kept, because its backbone is trained too."
+        )
+        segmenter.instance_head = None
+        segmenter.class_name = None
+        segmenter.class_id = None
+    elif segmenter.is_fitted_to_boxes:
+        say("gwm: the initial model's instance head was fitted to examples, and is kept as it is.")
+
+
+def start_of(config: TrainConfig, existing: DatasetRecord | None, flow: FlowDataset) -> Start:
     """Returns whether a training is new, resumed, already finished, or extended to more steps than it began with."""
     if existing is not None and _asks_for_more_steps(config, existing, flow):
         return "extended"
-    if storage.exists(storage.join(config.output, CONFIG_FILE)):
+    if _has_model(config.output):
         return "finished"
     return "new" if existing is None else "resumed"
 
 
 def planned_training(config: TrainConfig) -> tuple[FlowDataset, int]:
     """Returns the flow and the steps that a run would take, and raises GwmError as a rerun would; writes nothing."""
-    flow, existing = open_training_flow(config.flow), read_record(config.output)
+    flow = open_training_flow(config.flow)
+    existing = read_record(config.output)
     if existing is not None:
         flow = flow_as_begun(storage.absolute(config.output), flow) or flow
-        if (
-            config.initial_model is None
-            or is_builtin(config.initial_model)
-            or _is_at_hand(config.initial_model)
-        ):
+        initial_model = config.initial_model
+        if initial_model is None or is_builtin(initial_model) or _opens_without_download(initial_model):
             job = training_job(config, existing, has_network=False)
             _check_options(job, is_extended=_asks_for_more_steps(config, existing, flow))
     return flow, config.num_steps or default_steps(config, flow, existing)
 
 
-def _is_at_hand(model: str) -> bool:
+def _has_model(folder: str) -> bool:
+    """Whether a folder holds a finished model."""
+    return storage.exists(storage.join(folder, CONFIG_FILE))
+
+
+def _opens_without_download(model: str) -> bool:
     """Whether a model can be opened without downloading or copying it."""
-    return not is_named(model) and storage.exists(storage.join(model, CONFIG_FILE))
+    return not is_named(model) and _has_model(model)
+
+
+def _newest_checkpoint(output: str) -> Checkpoint | None:
+    """Reads the segmenter's newest intact checkpoint in a training's output."""
+    checkpoint, _ = Checkpoints(storage.join(storage.absolute(output), CHECKPOINTS)).newest()
+    return checkpoint
 
 
 def _check_options(job: Job[TrainConfig], *, is_extended: bool) -> None:
-    # The flow may have moved: only its shards count.
-    job.check_output(unknown=["flow", *["num_steps"] * is_extended])
+    """Raises GwmError if the job's output was begun with other options."""
+    may_differ = ["flow"]  # it may have moved: only its shards count
+    if is_extended:
+        may_differ.append("num_steps")
+    job.check_output(unknown=may_differ)
 
 
-def _continue_output(job: Job[TrainConfig], existing: DatasetRecord, *, is_extended: bool) -> None:
-    """Checks that an existing output fits the job, and updates its record."""
+def _continue_output(job: Job[TrainConfig], existing: DatasetRecord, start: Start) -> None:
+    """Checks that an existing output fits the job, and brings its files and its record up to date."""
+    is_extended = start == "extended"
     _check_options(job, is_extended=is_extended)
     if is_extended:
         _reopen(job)
     if is_extended or existing.text("flow") != job.values["flow"]:
         update_record(job.output.url, job.values)
+    if existing.is_older_training and start != "finished":
+        _switch_to_current_method(job.output.url)
+
+
+def _switch_to_current_method(output: str) -> None:
+    """Says that an older training changes its method, and deletes the checkpoints of an older instance head.
+
+    Such a head has no record of its labels, and has learned from the frames on which it would now be calibrated.
+    """
+    say(
+        "gwm: an earlier version began this training. It keeps the segmenter's checkpoints, and goes on with the "
+        "current method, so its default number of steps may differ, and an instance head may start again."
+    )
+    if read_instance_record(output) is None:
+        ownership.delete_declared(output, INSTANCE_CHECKPOINTS)
+
+
+def _older_checkpoint_lacks_probe(output: str, existing: DatasetRecord | None) -> bool:
+    """Whether an older training has a checkpoint without a linear probe, which fits no network that has one."""
+    if existing is None or not existing.is_older_training:
+        return False
+    checkpoint = _newest_checkpoint(output)
+    return checkpoint is not None and not checkpoint.has_probe
 
 
 def default_steps(config: TrainConfig, flow: FlowDataset, begun: DatasetRecord | None) -> int:
     """Returns the default `num_steps`, as far as it can be determined without downloading or copying a model."""
-    initial, segmenter = config.initial_model, config.segmenter
-    if initial and _is_at_hand(initial):
-        is_residual = Model.open(initial).segmenter().residual_head is not None
-    else:
-        is_residual = (
-            segmenter.uses_general_model
-            and segmenter.suits_residual_head
-            and config.objective.suits_residual_head
-            and segmenter.backbone.name == BackboneConfig().name
-        )
-    return _steps(
-        config, flow, begun, has_probe=is_residual and (begun is None or begun.settings.trains_probe)
+    has_probe = _expects_residual_head(config) and not _older_checkpoint_lacks_probe(config.output, begun)
+    return _steps_for_flow(config, flow, begun, has_probe=has_probe)
+
+
+def _expects_residual_head(config: TrainConfig) -> bool:
+    """Whether the segmenter will have a residual head: by the initial model if that is at hand, else by the options."""
+    if config.initial_model and _opens_without_download(config.initial_model):
+        return Model.open(config.initial_model).segmenter().residual_head is not None
+    segmenter = config.segmenter
+    return (
+        segmenter.uses_general_model
+        and segmenter.suits_residual_head
+        and config.objective.suits_residual_head
+        and segmenter.backbone.name == BackboneConfig().name
     )
 
 
-def _steps(config: TrainConfig, flow: FlowDataset, begun: DatasetRecord | None, *, has_probe: bool) -> int:
-    batch_size = config.batch_size if begun is None or begun.settings.scales_steps_with_batch else STEP_FRAMES
-    return steps_for(flow.num_frames, has_probe=has_probe, batch_size=batch_size)
+def _steps_for_flow(
+    config: TrainConfig, flow: FlowDataset, begun: DatasetRecord | None, *, has_probe: bool
+) -> int:
+    """Returns the default `num_steps` of a segmenter with or without a linear probe.
+
+    An older training had another default. It keeps the steps that it has taken, and gets no more if it is finished.
+    """
+    usual_steps = steps_for(flow.num_frames, has_probe=has_probe, batch_size=config.batch_size)
+    if begun is None or not begun.is_older_training:
+        return usual_steps
+    checkpoint = _newest_checkpoint(config.output)
+    saved_steps = step_of(checkpoint.name) if checkpoint else 0
+    if _has_model(config.output):
+        return max(saved_steps, _logged_steps(config.output)) or usual_steps
+    return max(saved_steps, usual_steps)
+
+
+def _logged_steps(output: str) -> int:
+    """Returns the last step in a finished training's metrics, or 0 without them."""
+    history = published_state(output).history
+    return int(history[-1]["step"]) if history else 0
 
 
 def _asks_for_more_steps(config: TrainConfig, begun: DatasetRecord, flow: FlowDataset) -> bool:
-    if begun.kind != "model" or config.num_steps in (0, before := begun.number("num_steps")):
+    """Whether the config names more steps than an existing training began with. A `num_steps` of 0 is the default."""
+    recorded_steps = begun.number("num_steps")
+    if begun.kind != "model" or config.num_steps in (0, recorded_steps):
         return False
-    history = published_state(config.output).history
-    return config.num_steps > (
-        before or (history[-1]["step"] if history else default_steps(config, flow, begun))
-    )
+    earlier_steps = recorded_steps or _logged_steps(config.output) or default_steps(config, flow, begun)
+    return config.num_steps > earlier_steps
 
 
 def _reopen(job: Job[TrainConfig]) -> None:
     """Marks a finished training as unfinished so that it can be extended; copies its model to `step-N/`."""
     output = job.output.url
-    if not storage.exists(storage.join(output, CONFIG_FILE)):
+    if not _has_model(output):
         return
-    checkpoint, _ = Checkpoints(storage.join(output, CHECKPOINTS)).newest()
+    checkpoint = _newest_checkpoint(output)
     if checkpoint is None:
         raise GwmError(
             f"{output} has no checkpoint to continue from: train into another output with initial_model={output}."
@@ -200,38 +282,45 @@ def training_job(
     config: TrainConfig, existing: DatasetRecord | None, *, has_network: bool
 ) -> Job[TrainConfig]:
     """Returns the training job with its architecture and any initial model resolved; writes nothing."""
-    segmenter, initial_model = config.segmenter, config.initial_model
+    segmenter = config.segmenter
+    initial_model = config.initial_model
     if is_builtin(initial_model) and segmenter.architecture in ("auto", "residual"):
         # A residual head starts as the built-in model.
-        segmenter, initial_model = replace(segmenter, architecture="residual"), None
+        segmenter = replace(segmenter, architecture="residual")
+        initial_model = None
     if segmenter.architecture == "auto" and not config.objective.suits_residual_head:
         segmenter = replace(segmenter, architecture="maskformer")
     segmenter = with_original_architecture(segmenter, existing)
-    config = config_paths.with_absolute_paths(
-        replace(config, segmenter=segmenter, initial_model=initial_model, classes=())  # those only validate
-    )
+    config = replace(config, segmenter=segmenter, initial_model=initial_model)
+    config = replace(config, classes=())  # they affect only the validation, and so a rerun may change them
+    config = config_paths.with_absolute_paths(config)
     if config.initial_model is None:
         return resolve("train", config, existing, has_network=has_network)
     url = model_folder(config.initial_model, config.tracking, config.output)
-    model, config = Model.open(url), replace(config, initial_model=url)
+    model = Model.open(url)
+    config = replace(config, initial_model=url)
     contents = {"initial_model_sha256": model.sha256}
     return resolve("train", config, existing, contents, has_network=has_network, model=model)
 
 
 def video_split(training: TrainingPlan) -> VideoSplit | None:
     """Splits the videos into training and validation; None if comparing with the built-in model is not possible."""
-    segmenter, job = training.segmenter, training.job
+    segmenter = training.segmenter
     has_whole_features = segmenter.config.backbone.frozen and segmenter.reduction is None
     is_comparable = has_whole_features and segmenter.general_probe() is not None
-    if not (job.output.record.settings.trains_probe and is_comparable) or job.config.objective.is_published:
+    if not training.may_hold_out_videos or not is_comparable or training.job.config.objective.is_published:
         return None
     split = split_videos(training.flow)
-    return split if split and (split.holds_out or segmenter.object_probe is not None) else None
+    if split is None:
+        return None
+    # With few videos, none is held out of the training, and only copies of a probe can be cross-validated.
+    return split if split.holds_out or segmenter.object_probe is not None else None
 
 
 def train_segmenter(run: Run, training: TrainingPlan) -> TrainingState:
     """Trains from the last checkpoint to the last step, and writes the segmenter; returns the final state."""
-    job, flow = training.job, training.flow
+    job = training.job
+    flow = training.flow
     if training.fraction_read < 1:
         say(
             f"gwm: training reads {100 * training.fraction_read:.3g} % of the {flow.num_frames:,} frames: "
@@ -239,24 +328,11 @@ def train_segmenter(run: Run, training: TrainingPlan) -> TrainingState:
             "gwm train). To compute less flow next time, give gwm prepare max_frames=N."
         )
     with run.start(job, training.workload, unit="steps", total=job.config.num_steps) as running:
-        for part in flow.parts() if running.is_main else ():
-            run.logger.log_dataset(part.dataset.url, part.shards, context="training")
+        if running.is_main:
+            for part in flow.parts():
+                run.logger.log_dataset(part.dataset.url, part.shards, context="training")
         log = TrainingLog(job.output.url, run.logger, running.progress)
-        if job.output.record.settings.groups_recordings:
-            flow = with_recordings(flow)
-        split = video_split(replace(training, flow=flow)) if running.is_main else None
-        work = TrainJob(
-            config=job.config,
-            segmenter=training.segmenter,
-            flow=flow,
-            events=Listener(log.take),
-            split=split,
-            trains_instances=(with_head := running.is_main and training.trains_instances),
-            sam=load_sam_for_labels(job.config, may_use=job.output.record.settings.may_label_with_sam)
-            if with_head
-            else None,
-            calibrates=job.output.record.settings.calibrates_instance_head,
-        )
+        work = _work_for_ranks(training, log, is_main=running.is_main)
         with log.nested:
             if running.executor.on_ray:
                 from gwm.training.on_ray import train_on_ray
@@ -269,3 +345,20 @@ def train_segmenter(run: Run, training: TrainingPlan) -> TrainingState:
         log.check_finished()
     ownership.delete_temporary_files(job.output.url, layouts.TRAINING)
     return log.state
+
+
+def _work_for_ranks(training: TrainingPlan, log: TrainingLog, *, is_main: bool) -> TrainJob:
+    """Returns what each worker receives. Only a command's main job validates on videos and trains an instance head."""
+    job = training.job
+    if job.output.record.settings.groups_recordings:
+        training = replace(training, flow=with_recordings(training.flow))
+    trains_instances = is_main and training.trains_instances
+    return TrainJob(
+        config=job.config,
+        segmenter=training.segmenter,
+        flow=training.flow,
+        events=Listener(log.take),
+        split=video_split(training) if is_main else None,
+        trains_instances=trains_instances,
+        sam=load_sam_for_labels(job.config) if trains_instances else None,
+    )

@@ -20,13 +20,16 @@ from gwm.inputs.kinds import Source
 from gwm.inputs.sources import find_images, unpacked
 from gwm.io import storage
 from gwm.masks.load_chunk import LoadChunk
+from gwm.masks.plan_chunks import PlanChunks
 from gwm.media.frames import FrameList, all_frames
 from gwm.media.images import downscale_fetched
 from gwm.media.value_range import value_range
 from gwm.media.video import probe
-from gwm.resume.misread_tiffs import was_misread
+from gwm.resume.to_do import JobInputs
+from gwm.resume.units import Input
 from gwm_model import read_image
 from tests.numbered_videos import number_in, picture
+from tests.pipeline.conftest import pass_stages
 
 LIMITS = DecodeLimits()
 TESTS = Path(__file__).parents[2]
@@ -187,7 +190,9 @@ def old_outputs(tmp_path):
 
 
 @pytest.mark.slow
-def test_earlier_masks_are_done_again_where_tiffs_were_misread(old_outputs, segment_stages, tmp_path, capsys):
+def test_earlier_masks_of_tiffs_and_their_archives_are_done_again_once(
+    old_outputs, segment_stages, tmp_path, capsys
+):
     config = segment_stages.config(
         model=str(TESTS / "released" / "model"), chunk_images=4, precision="float32"
     )
@@ -200,9 +205,9 @@ def test_earlier_masks_are_done_again_where_tiffs_were_misread(old_outputs, segm
 
     write_hyperstack(tmp_path / "videos" / "new.tif", 2, imagej=True)
     done = {outcome.source for outcome in segment_stages.run(config) if outcome.entry}
-    assert done == {"archive.zip", "composite.tif to planar.tif", "hyperstack.tif", "new.tif"}
+    assert done == {"archive.zip", "composite.tif to still.tif", "hyperstack.tif", "new.tif", "plain.tif"}
     messages = capsys.readouterr().err
-    assert "misread the TIFFs of archive.zip and 3 more" in messages
+    assert "may have misread the TIFFs" in messages
     assert "few grey levels" in messages, "the scrambled planes had been measured"
     stills = [
         "archive.zip/composite.tif",
@@ -217,10 +222,10 @@ def test_earlier_masks_are_done_again_where_tiffs_were_misread(old_outputs, segm
     assert {outcome.source for outcome in segment_stages.plan(config)} == {""}, "nothing is done a third time"
 
 
-def test_earlier_flow_is_done_again_where_channels_were_frames(old_outputs, stages):
+def test_earlier_flow_of_tiffs_is_done_again(old_outputs, stages):
     config = stages.config(decode={"clip_frames": 4}, skip_motionless=False, prune=True)
     done = {outcome.source for outcome in stages.run(config) if outcome.entry and outcome.entry.num_rows}
-    assert done == {"hyperstack.tif"}
+    assert done == {"hyperstack.tif", "plain.tif"}
     assert stages.table(config)["video"].to_pylist() == ["hyperstack.tif"] * 4 + ["plain.tif"] * 8
 
 
@@ -235,28 +240,32 @@ def guessed_output(tmp_path, segment_stages):
     return segment_stages.config(model=model, chunk_images=16, precision="float32")
 
 
-def test_only_the_tiffs_that_were_misjudged_fail_their_check(guessed_output, tmp_path):
-    videos = tmp_path / "videos"
-    dim = np.dstack([picture(1), picture(2)[..., 0]]).astype("u2")
-    tifffile.imwrite(videos / "infrared.tif", dim)
-    tifffile.imwrite(videos / "frames.tif", np.stack([dim[..., 0]] * 9), imagej=True)
-    stack = np.stack([dim] * 12)
-    stack[11, 0, 0, 3] = 65535
-    tifffile.imwrite(videos / "hot.tif", stack)
-    with tifffile.TiffWriter(videos / "slide.ome.tif") as writer:
-        writer.write(picture(1)[::2, ::2])
-        writer.write(picture(1))
-    sources = (Source(url=str(path), name=path.name, kind="image") for path in videos.iterdir())
-    misread = {source.name for source in sources if was_misread(source, LIMITS, ["assumptions"])}
-    assert misread == {f"{name}.tif" for name in ("bands", "hot", "map", "movie.ome", "slide.ome", "stain")}
+def test_tiffs_that_cannot_be_computed_again_keep_their_results(guessed_output, segment_stages, tmp_path):
+    before = segment_stages.masks(guessed_output)
+    (tmp_path / "videos" / "movie.ome.tif").unlink()
+    segment_stages.plan(replace(guessed_output, decode=FrameSelection(max_bytes=128)))
+    assert segment_stages.masks(guessed_output) == before
+    assert "hyperstack.tif" in {outcome.source for outcome in segment_stages.run(guessed_output)}
+
+
+def test_an_interrupted_rerun_keeps_the_tiffs_that_it_has_done_again(guessed_output, segment_stages):
+    job = segment_stages.job(guessed_output)
+    inputs = JobInputs(job.config)
+    left = inputs.to_do(job.output, inputs.take_up(job.output), tidy=True)
+    first = next(unit for unit in left if isinstance(unit, Input))
+    left.close()
+    outcomes = segment_stages.run(guessed_output, pass_stages([PlanChunks(job)], [first]))
+    outcomes += segment_stages.run(guessed_output)
+    done = sorted(outcome.source for outcome in outcomes if outcome.entry)
+    assert done == ["bands.tif to stain.tif", "hyperstack.tif", "movie.ome.tif"]
 
 
 @pytest.mark.slow
-def test_earlier_masks_are_done_again_where_tiffs_were_misjudged(guessed_output, segment_stages, capsys):
+def test_earlier_masks_with_guessed_axes_are_done_again_once(guessed_output, segment_stages, capsys):
     done = {outcome.source for outcome in segment_stages.run(guessed_output) if outcome.entry}
-    assert done == {"bands.tif to stain.tif", "movie.ome.tif"}
+    assert done == {"bands.tif to stain.tif", "hyperstack.tif", "movie.ome.tif"}
     messages = capsys.readouterr().err
-    assert "misread the TIFFs of bands.tif and 3 more" in messages
+    assert "may have misread the TIFFs" in messages
     assert "few grey levels" in messages, "the value for no data had been measured"
     stills = {(f"{name}.tif", None) for name in ("bands", "cutout", "map", "stain")}
     counts = {"hyperstack.tif": 2, "movie.ome.tif": 8}
@@ -265,12 +274,14 @@ def test_earlier_masks_are_done_again_where_tiffs_were_misjudged(guessed_output,
     assert {outcome.source for outcome in segment_stages.plan(guessed_output)} == {""}
 
 
-def test_an_export_leaves_out_only_the_misjudged_stacks(guessed_output, tmp_path, capsys):
+def test_an_export_leaves_out_older_stacks_until_a_rerun(guessed_output, segment_stages, tmp_path, capsys):
     places = {"masks": guessed_output.output, "images": guessed_output.images}
     export(ExportConfig(**places, output=str(tmp_path / "images"), format="images"))
     messages = capsys.readouterr().err
     assert "bands.tif is left out" in messages
-    assert "hyperstack.tif is left out" not in messages
+    assert "hyperstack.tif is left out" in messages
+    segment_stages.run(guessed_output)
+    assert export(ExportConfig(**places, output=str(tmp_path / "all"), format="images"))["images"] == 14
 
 
 def test_given_axes_decide_which_files_are_videos(videos):

@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -29,6 +30,7 @@ from gwm_model.detector.network import InstanceHead
 from gwm_model.postprocessing.sam import Sam
 from tests import default_model
 from tests.pipeline.conftest import StagesOfPrepare
+from tests.pipeline.training.test_reruns import drop_record_keys
 from tests.pretended_gpu import pretended_gpu
 
 SIZE = {"height_px": 64, "width_px": 96}
@@ -187,11 +189,32 @@ def test_without_sam_a_new_training_says_so_and_keeps_to_components(
     config = TrainConfig(flow="flow", output=str(tmp_path))
     monkeypatch.setattr(instance_labels, "load_sam", no_sam)
     with pytest.raises(GwmError, match="needs SAM 2"):
-        instance_labels.load_sam_for_labels(replace(config, instance_labels="sam2"), may_use=True)
-    assert instance_labels.load_sam_for_labels(config, may_use=True) is None
+        instance_labels.load_sam_for_labels(replace(config, instance_labels="sam2"))
+    assert instance_labels.load_sam_for_labels(config) is None
     assert "will learn from connected components" in capsys.readouterr().err
     monkeypatch.setattr(instance_labels, "load_sam", lambda *_: DiscSam())
-    assert instance_labels.load_sam_for_labels(config, may_use=True) is None
+    assert instance_labels.load_sam_for_labels(config) is None
+
+
+def test_an_older_training_keeps_its_segmenter_and_starts_its_head_again_once(
+    trained: TrainConfig, tmp_path: Path, without_ray: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = replace(trained, output=str(tmp_path / "model"))
+    with monkeypatch.context() as patch:
+        patch.setattr(instances.InstanceTraining, "calibrate", Mock(side_effect=SystemExit))
+        with monkeypatch.context() as older:
+            older.setattr(instances, "ROUNDS", replace(instances.ROUNDS, max_held_out_frames=0))
+            with pytest.raises(SystemExit):
+                train(config)
+        drop_record_keys(config.output, "teacher")
+        Path(config.output, "instance_head.json").unlink()
+        monkeypatch.setattr("gwm.training.loop.train_step", Mock(side_effect=AssertionError))
+        with pytest.raises(SystemExit):
+            train(config)
+    monkeypatch.setattr(instances.InstanceTraining, "update", Mock(side_effect=AssertionError))
+    train(config)
+    for of_head in (False, True):
+        torch.testing.assert_close(weights(config, of_head=of_head), weights(trained, of_head=of_head))
 
 
 def test_bad_batches_of_the_head_end_the_training(

@@ -155,16 +155,42 @@ def test_default_steps_follow_the_batch_size(num_frames: int, batch_size: int, n
     assert steps_for(num_frames, has_probe=True, batch_size=batch_size) == num_steps
 
 
-def test_a_training_of_an_earlier_version_keeps_its_default_steps(
-    config: TrainConfig, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("gwm.formats.flow_reader.MIN_STEPS", 1)
-    config = replace(config, num_steps=0, batch_size=16)
-    assert planned_training(config)[1] == begin_training(config).job.config.num_steps == 10
-    record = json.loads((file := Path(config.output, "dataset.json")).read_text())
-    del record["steps_follow_batch"]
+def drop_record_keys(output: Path | str, *keys: str) -> None:
+    """Makes an output's dataset.json that of a version which did not know these keys."""
+    file = Path(output, "dataset.json")
+    record = json.loads(file.read_text())
+    for key in keys:
+        del record[key]
     file.write_text(json.dumps(record))
-    assert planned_training(config)[1] == begin_training(config).job.config.num_steps == 20
+
+
+@pytest.mark.parametrize(
+    ("is_finished", "current_default", "num_steps"),
+    [(True, 1, 2), (True, 3, 2), (False, 1, 2), (False, 3, 3)],
+)
+def test_an_older_training_keeps_the_steps_that_it_has_taken(
+    is_finished: bool,
+    current_default: int,
+    num_steps: int,
+    config: TrainConfig,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    config = replace(config, num_steps=0)
+    monkeypatch.setattr("gwm.training.job.steps_for", Mock(return_value=2))
+    train(config)
+    drop_record_keys(config.output, "steps_follow_batch", "teacher")
+    if not is_finished:
+        Path(config.output, "segmenter.json").unlink()
+    weights = Path(config.output, "segmenter.safetensors")
+    before = weights.read_bytes()
+
+    monkeypatch.setattr("gwm.training.job.steps_for", Mock(return_value=current_default))
+    monkeypatch.setattr(loop, "train_step", step := Mock(wraps=loop.train_step))
+    assert planned_training(config)[1] == train(config)["steps"] == num_steps
+    assert step.call_count == num_steps - 2
+    assert (weights.read_bytes() == before) == (num_steps == 2)
+    assert ("an earlier version began this training" in capsys.readouterr().err) != is_finished
 
 
 @pytest.mark.parametrize(("num_steps", "between"), [(300, 100), (2000, 100), (2001, 120), (20_000, 1000)])

@@ -155,7 +155,7 @@ def _train_with_teacher(
         sample = relabel_stills(run, training, network, sample)
     untrained = CompactDetector(
         network=network,
-        pyramid=pyramid_for(sample, plan.recipe),
+        pyramid=pyramid_for(sample),
         classes=plan.classes,
         class_name=None if plan.classes else teacher.segmenter().class_name,
         class_id=None if plan.classes else teacher.segmenter().class_id,
@@ -175,7 +175,7 @@ def _train_without_teacher(
     sample = copy_sample(run, plan, examples)
     untrained = CompactDetector(
         network=network,
-        pyramid=pyramid_for(sample.only_examples(), plan.recipe),
+        pyramid=pyramid_for(sample.only_examples()),
         classes=plan.classes,
         class_name=examples.class_name(),
         class_id=chosen_class_id(examples.truth, plan.config.classes),

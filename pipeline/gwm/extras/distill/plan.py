@@ -8,7 +8,7 @@ from itertools import islice
 
 import numpy as np
 
-from gwm.common.console import counted, printable
+from gwm.common.console import counted, printable, say
 from gwm.common.errors import GwmError
 from gwm.config import AdaptConfig, DistillConfig, SegmentConfig
 from gwm.engine.job import Job
@@ -21,8 +21,8 @@ from gwm.extras.adapt.plan import inputs_of
 from gwm.extras.distill.layout import DISTILLATION
 from gwm.formats import ownership
 from gwm.formats.model import Model
-from gwm.formats.record import read_record, update_record
-from gwm.formats.settings import OutputSettings
+from gwm.formats.record import DatasetRecord, read_record, update_record
+from gwm.formats.settings import DISTILLATION_KEY
 from gwm.formats.validation import FEW_OBJECTS
 from gwm.inputs.files import READ_AT_ONCE
 from gwm.inputs.kinds import Source
@@ -31,7 +31,6 @@ from gwm.labels.truth.objects import ObjectTruth, check_num_classes
 from gwm.resume.moves import follow_inputs, listing_digest, stamps_digest
 from gwm.tracking.registered_model import is_builtin, model_folder
 from gwm_model.config import CONFIG_FILE
-from gwm_model.detector.compact.recipes import LIGHT, RESNET, Recipe
 from gwm_model.detector.compact.scale import SCALE
 from gwm_model.detector.objects import Category
 from gwm_model.postprocessing.boxes import size
@@ -55,7 +54,6 @@ class DistillPlan:
     labels: ExampleLabels
     options: SharedOptions
     first_inputs: Sequence[Source]
-    settings: OutputSettings
 
     @property
     def config(self) -> DistillConfig:
@@ -69,14 +67,9 @@ class DistillPlan:
         return classes if len(classes) > 1 else ()
 
     @property
-    def recipe(self) -> Recipe:
-        """The network that the command trains."""
-        return LIGHT if self.settings.distills_light_network or not self.config.use_teacher else RESNET
-
-    @property
     def uses_motion(self) -> bool:
         """Whether motion corrects the labels. Examples win over it, since they may mean only some of what moves."""
-        return self.settings.corrects_labels_by_motion and self.config.examples is None
+        return self.config.examples is None
 
     @property
     def trains_teacher(self) -> bool:
@@ -104,7 +97,7 @@ class DistillPlan:
         """
         max_frames = self.config.max_frames
         is_default = max_frames == DistillConfig(images="", output="").max_frames
-        if is_default and tiles > 1 and self.config.examples is not None and self.recipe == LIGHT:
+        if is_default and tiles > 1 and self.config.examples is not None:
             return TILED_SAMPLE_SIZE
         return max_frames
 
@@ -125,8 +118,10 @@ class DistillPlan:
         return replace(self.options, tracking=replace(self.options.tracking, registered_model=None))
 
     def begin(self) -> None:
-        """Creates the output, and records its inputs so that a rerun notices changes."""
+        """Creates or reopens an unfinished output, and records its inputs so that a rerun notices changes."""
         record = self.job.begin().output.record
+        if record.is_older_distillation and self.config.use_teacher:
+            self._discard_older_work(record)
         ownership.mark_nested(self.work_url())
         if not record.listing:
             digests = {
@@ -134,6 +129,15 @@ class DistillPlan:
                 "stamps": stamps_digest(self.first_inputs),
             }
             update_record(self.config.output, record.values, **digests)
+
+    def _discard_older_work(self, record: DatasetRecord) -> None:
+        """Deletes the sample, labels and checkpoints that were made for a ResNet, and then records the new method."""
+        say(
+            "gwm: an earlier version began this distillation, with a network that is no longer trained. The teacher "
+            "is kept, and the labelling and the detector's training start again."
+        )
+        ownership.delete_temporary_files(self.config.output, DISTILLATION)
+        update_record(self.config.output, record.values, **{DISTILLATION_KEY: True})
 
     def few_examples_warning(self) -> str:
         """Returns a warning if the examples are too few in all, or of some classes, and otherwise an empty string."""
@@ -223,8 +227,7 @@ def plan_distillation(config: DistillConfig) -> DistillPlan:
     job = resolve("distill", config, begun, contents, layout=DISTILLATION, model=model, sources=first_inputs)
     job.check_output()
     options = replace(SharedOptions.of(config), decode=job.config.decode)
-    settings = begun.settings if begun else OutputSettings()
-    return DistillPlan(job=job, labels=labels, options=options, first_inputs=first_inputs, settings=settings)
+    return DistillPlan(job=job, labels=labels, options=options, first_inputs=first_inputs)
 
 
 def check_can_learn(config: DistillConfig) -> None:

@@ -119,7 +119,7 @@ def _new_labels(
     trained_on = frames.titles.keys() - frames.held_out
     if not stills or not any(frames.corrections[name].confident_boxes() for name in trained_on):
         return {}
-    untrained = CompactDetector(network=network, pyramid=pyramid_for(frames, network.recipe))
+    untrained = CompactDetector(network=network, pyramid=pyramid_for(frames))
     workload = Workload.of_images(len(stills))
     resembling = run.executor(workload).run_single(FindResembling(sample, untrained), stills)
     if not resembling:

@@ -39,7 +39,7 @@ from gwm_model.detector.compact.loss import Batch
 from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.compact.network import CompactNetwork
 from gwm_model.detector.compact.pieces import PIECE_PX, SPARE_RESOLUTION
-from gwm_model.detector.compact.recipes import RESNET
+from gwm_model.detector.compact.recipes import LIGHT
 from gwm_model.detector.compact.sampling import SAMPLING, CropSampler
 from gwm_model.detector.compact.training import make_optimizer, train_step
 from gwm_model.detector.compact.workers import share_batch_norm
@@ -68,8 +68,8 @@ BATCHES_AHEAD = 8
 CACHED_PIXELS = 2**26
 """A worker keeps decoded pieces with about so many pixels, of five bytes each."""
 STEPS_PER_PIECE = 8
-"""If that is not all of them, each place of the batch keeps its piece for so many steps. Reading a piece takes ten
-times as long as cropping it."""
+"""If not all pieces are cached, each position in the batch takes its crops from one piece for so many steps. Reading a
+piece takes ten times as long as cropping it."""
 
 
 class TrainingData(NamedTuple):
@@ -128,7 +128,6 @@ class DetectorRank(StepLoop):
             pieces.entries_of(examples),
             self._read,
             pieces.pyramid.crop_px,
-            self._network.recipe,
             self._job.data.example_share,
         )
 
@@ -142,7 +141,7 @@ class DetectorRank(StepLoop):
         crops = [
             sampler.crop((self.config.seed, step, place), self._piece_seed(step, place)) for place in places
         ]
-        return Batch.of(crops, self._network.recipe)
+        return Batch.of(crops)
 
     def _piece_seed(self, step: int, place: int) -> tuple[int, ...] | None:
         """Returns a seed that stays for some steps, unless all pieces are cached. The places change theirs in turn."""
@@ -189,12 +188,12 @@ def initial_network(plan: DistillPlan) -> CompactNetwork:
     try:
         with torch.random.fork_rng([]):
             torch.manual_seed(plan.config.seed)
-            return CompactNetwork(max(1, len(plan.classes)), weights="pretrained", recipe=plan.recipe)
+            return CompactNetwork(max(1, len(plan.classes)), weights="pretrained")
     except ValueError as error:
         if not isinstance(error.__cause__, OSError):
             raise GwmError(str(error)) from error
         raise GwmError(
-            f"The weights of {plan.recipe.backbone} cannot be downloaded ({first_line(error.__cause__)}): run "
+            f"The weights of {LIGHT.backbone} cannot be downloaded ({first_line(error.__cause__)}): run "
             "python -m gwm_model.download where there is a network, and copy its cache, as infra/guides/weights.md "
             "says."
         ) from error
@@ -254,8 +253,6 @@ def example_share(detector: CompactDetector, sample: LabelledSample) -> float:
 
 
 def _growth_by_examples(detector: CompactDetector, sample: LabelledSample) -> float:
-    if detector.network.recipe == RESNET:
-        return 1.0
     return _growth(len(sample.examples) * detector.pyramid.side_px**2 / USUAL_AREA_PX)
 
 

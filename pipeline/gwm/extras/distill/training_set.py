@@ -32,7 +32,6 @@ from gwm_model.detector.compact.labels import (
 from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.compact.naming import fit_class_probe
 from gwm_model.detector.compact.pieces import Piece, pieces_of
-from gwm_model.detector.compact.recipes import RESNET, Recipe
 from gwm_model.detector.compact.sampling import PieceEntry
 from gwm_model.detector.compact.scale import Pyramid, choose_pyramid
 from gwm_model.detector.examples import outliner_for
@@ -210,7 +209,7 @@ def store_training_set(run: Run, stage: WritePieces) -> TrainingSet:
     return replace(target, entries=entries)
 
 
-def pyramid_for(sample: LabelledSample, recipe: Recipe) -> Pyramid:
+def pyramid_for(sample: LabelledSample) -> Pyramid:
     """Chooses the pyramid for the boxes of the examples, or else for the teacher's. Raises GwmError without any."""
     trained_on = sample.titles.keys() - sample.held_out
     relative_boxes = []
@@ -237,6 +236,6 @@ def pyramid_for(sample: LabelledSample, recipe: Recipe) -> Pyramid:
             "with another output, give examples= with the boxes of three images, or a larger max_frames if objects "
             "are rare."
         )
-    classes = np.array(class_names) if class_names and recipe.separates_classes else None
-    weights = None if sample.examples or recipe == RESNET else np.array(box_weights)
+    classes = np.array(class_names) if class_names else None
+    weights = None if sample.examples else np.array(box_weights)
     return choose_pyramid(np.concatenate(relative_boxes), float(np.median(sides_px)), classes, weights)

@@ -32,7 +32,7 @@ from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.tables import read_columns
 from gwm.media.images import Mask
 from gwm.media.video import probe
-from gwm.resume.misread_tiffs import unchecked_stacks, was_misread
+from gwm.resume.misread_tiffs import unchecked_stacks
 from gwm.resume.moves import with_inputs_nearby
 from gwm_model.detector.objects import Category
 
@@ -170,31 +170,31 @@ def _misnumbered_shards(config: ExportConfig, inputs: Inputs) -> dict[str, int]:
     """Finds the videos whose frames an earlier version numbered wrongly, and names them to the user.
 
     Returns the number of rows in each of their shards, by its URL. Videos that a rerun has checked are not probed.
+    Until then, every older TIFF stack counts as such a video.
     """
     dataset = mask_dataset(config)
     checked = checked_urls(dataset.url)
-    stacks = unchecked_stacks(dataset)
-    guessed = unchecked_stacks(dataset, "assumptions")
+    doubtful_stacks = unchecked_stacks(dataset)
+    rechecks_numbers = dataset.record.settings.rechecks_frame_numbers
+    if not (rechecks_numbers or doubtful_stacks):
+        return {}
     is_misnumbered: dict[str, bool] = {}
     num_rows_by_shard = {}
-    for entry in (
-        dataset.entries() if dataset.record.settings.rechecks_frame_numbers or stacks or guessed else ()
-    ):
-        is_unchecked = entry.source in stacks or (
-            dataset.record.settings.rechecks_frame_numbers
-            and checked_url(dataset.url, entry.input_name) not in checked
-        )
-        if entry.is_video and (is_unchecked or entry.source in guessed):
-            shard = dataset.shard_url(entry.unit)
-            if entry.source not in is_misnumbered:
-                has_new_numbers = is_unchecked and _has_new_frame_numbers(shard, config, inputs)
-                is_misread = entry.source in guessed and _is_misread_tiff(shard, config, inputs)
-                is_misnumbered[entry.source] = has_new_numbers or is_misread
-            if is_misnumbered[entry.source]:
-                num_rows_by_shard[shard] = entry.num_rows
+    for entry in dataset.entries():
+        if not entry.is_video:
+            continue
+        shard = dataset.shard_url(entry.unit)
+        if entry.source in doubtful_stacks:
+            is_misnumbered[entry.source] = True
+        elif entry.source not in is_misnumbered:
+            is_unchecked = rechecks_numbers and checked_url(dataset.url, entry.input_name) not in checked
+            is_misnumbered[entry.source] = is_unchecked and _has_new_frame_numbers(shard, config, inputs)
+        if is_misnumbered[entry.source]:
+            num_rows_by_shard[shard] = entry.num_rows
     for name in filter(is_misnumbered.get, is_misnumbered):
+        verb = "may have read" if name in doubtful_stacks else "read"
         say_once(
-            f"gwm: {printable(name)} is left out, because an earlier version read its frames wrongly: rerun the "
+            f"gwm: {printable(name)} is left out, because an earlier version {verb} its frames wrongly: rerun the "
             "gwm segment command that made its masks."
         )
     return num_rows_by_shard
@@ -205,15 +205,6 @@ def _has_new_frame_numbers(shard: str, config: ExportConfig, inputs: Inputs) -> 
     rows, _ = rows_to_export(shard, replace(config, min_quality=0, min_object_score=None))
     with suppress(UnitError):  # an unreadable video is reported when its frames are read
         return bool(rows) and sandboxed(config.decode, probe, inputs.video(rows[0])).is_revised
-    return False
-
-
-def _is_misread_tiff(shard: str, config: ExportConfig, inputs: Inputs) -> bool:
-    """Returns whether a shard's TIFF now gives other frames than an earlier version's assumptions did."""
-    rows, _ = rows_to_export(shard, replace(config, min_quality=0, min_object_score=None))
-    limits = config.decode
-    with suppress(UnitError):  # an unreadable video is reported when its frames are read
-        return bool(rows) and sandboxed(limits, was_misread, inputs.video(rows[0]), limits, ["assumptions"])
     return False
 
 

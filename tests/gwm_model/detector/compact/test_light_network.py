@@ -47,7 +47,7 @@ def rectangles(*boxes: tuple[int, int, int, int], classes: tuple[int, ...] = (0,
 
 def decoded_targets(labelled: LabelledImage) -> list[Instance]:
     """Returns the objects of a light network that has learned its targets."""
-    batch = Batch.of([labelled], LIGHT)
+    batch = Batch.of([labelled])
     scores = torch.where(batch.box_weights > 0, 2.0, -9)
     class_logits = torch.stack([1 - batch.classes, batch.classes], 2).float()
     values = batch.distances, scores, batch.masks - 0.5, batch.offsets, class_logits
@@ -61,7 +61,7 @@ def decoded_targets(labelled: LabelledImage) -> list[Instance]:
         embedding=np.zeros(1),
         is_unfamiliar=False,
         separates_classes=True,
-        is_light=True,
+        decodes_quickly=True,
     )
     return output.decode(DecodingRequest(size_px=labelled.size_px))
 
@@ -166,11 +166,12 @@ def test_the_description_names_the_network_and_one_without_a_name_is_a_resnet(
     with pytest.raises(ValueError, match="future, needs a later version"):
         load_compact_detector(tmp_path)
 
-    replace(detector, network=CompactNetwork(len(CLASSES))).save_pretrained(tmp_path)
+    replace(detector, network=CompactNetwork(len(CLASSES), recipe=RESNET)).save_pretrained(tmp_path)
     del settings["network"]
     (tmp_path / "segmenter.json").write_text(json.dumps(description))
     stored = load_compact_detector(tmp_path)
     assert (stored.network.recipe, stored.separates_classes) == (RESNET, False)
+    assert stored.description() == description
 
 
 def test_the_backbone_is_timms_with_each_gate_at_its_mean() -> None:
@@ -210,16 +211,16 @@ def test_overlapping_boxes_of_one_class_are_one_object_and_an_empty_image_has_no
 
 
 def test_the_cells_of_an_object_keep_out_of_the_box_of_one_that_lies_on_it() -> None:
-    batch = Batch.of([rectangles((10, 20, 120, 100), (44, 48, 84, 72))], LIGHT)
+    batch = Batch.of([rectangles((10, 20, 120, 100), (44, 48, 84, 72))])
     of_larger = ((batch.box_weights > 0) & (batch.classes == 0)).reshape(32, 32)
-    alone = Batch.of([rectangles((10, 20, 120, 100), classes=(0,))], LIGHT).box_weights > 0
+    alone = Batch.of([rectangles((10, 20, 120, 100), classes=(0,))]).box_weights > 0
     assert not of_larger[48 // 4 : 72 // 4, 44 // 4 : 84 // 4].any()
     assert int(of_larger.sum()) == pytest.approx(int(alone.sum()), abs=3)
 
 
 def test_a_mirrored_crop_teaches_its_boxes_and_no_class() -> None:
     crop = rectangles((0, 0, 20, 20), classes=(1,))
-    crops = [randomly_mirrored(crop, LIGHT, np.random.default_rng(seed)) for seed in range(12)]
+    crops = [randomly_mirrored(crop, np.random.default_rng(seed)) for seed in range(12)]
     assert {(each.boxes[0, 0], each.classes[0]) for each in crops} == {(0, 1), (SIDE_PX - 20, UNKNOWN_CLASS)}
 
 

@@ -38,8 +38,8 @@ def gradients_and_statistics(rank: int, num_workers: int) -> dict[str, torch.Ten
     if num_workers > 1:
         share_batch_norm(network)
         module = DistributedDataParallel(network.train())
-    sampler = CropSampler([PieceEntry.of("0", piece_at(0))], [], lambda _: piece_at(0), 64, LIGHT)
-    batch = Batch.of([sampler.crop([place]) for place in range(rank, BATCH_SIZE, num_workers)], LIGHT)
+    sampler = CropSampler([PieceEntry.of("0", piece_at(0))], [], lambda _: piece_at(0), 64)
+    batch = Batch.of([sampler.crop([place]) for place in range(rank, BATCH_SIZE, num_workers)])
     losses(module(batch.images.permute(0, 3, 1, 2)), batch)["loss"].backward()
     gradients = [weight.grad.flatten() for weight in network.parameters() if weight.requires_grad]
     statistics = [value.flatten() for name, value in network.named_buffers() if "running" in name]
@@ -69,7 +69,7 @@ def test_the_loss_exchanges_its_weights_once(monkeypatch: pytest.MonkeyPatch) ->
 
 def test_crops_with_one_piece_seed_differ_and_read_at_most_two_pieces() -> None:
     read = lru_cache(lambda name: piece_at(int(name)))
-    sampler = CropSampler([PieceEntry.of(str(time), piece_at(0)) for time in range(500)], [], read, 64, LIGHT)
+    sampler = CropSampler([PieceEntry.of(str(time), piece_at(0)) for time in range(500)], [], read, 64)
     crops = {sampler.crop([step], piece_seed=[7, 7]).image.tobytes() for step in range(12)}
     assert len(crops) == 12
     assert read.cache_info().misses <= 2

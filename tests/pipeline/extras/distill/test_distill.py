@@ -36,7 +36,7 @@ from gwm_model.detector import examples
 from gwm_model.detector.compact import naming
 from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.compact.network import CompactNetwork
-from gwm_model.detector.compact.recipes import LIGHT, RESNET, Recipe
+from gwm_model.detector.compact.recipes import LIGHT
 from gwm_model.detector.compact.scale import Pyramid
 from gwm_model.detector.objects import Category
 from gwm_model.networks.segmenter import general_segmenter
@@ -326,14 +326,14 @@ def test_only_the_default_sample_of_a_fitted_teacher_with_tiles_is_halved(
 
 
 @pytest.mark.parametrize(
-    ("recipe", "num_classes", "num_examples", "wanted"),
-    [(LIGHT, 0, 3, 0.5), (LIGHT, 0, 16, 0.75), (LIGHT, 2, 3, 0.75), (RESNET, 2, 16, 0.5)],
+    ("num_classes", "num_examples", "wanted"),
+    [(0, 3, 0.5), (0, 16, 0.75), (2, 3, 0.75)],
 )
 def test_classes_and_many_examples_give_a_light_network_more_crops_of_examples(
-    recipe: Recipe, num_classes: int, num_examples: int, wanted: float
+    num_classes: int, num_examples: int, wanted: float
 ) -> None:
     classes = tuple(Category(number, str(number)) for number in range(num_classes))
-    network = CompactNetwork(max(1, num_classes), recipe=recipe)
+    network = CompactNetwork(max(1, num_classes))
     detector = CompactDetector(network=network, pyramid=Pyramid(side_px=500), classes=classes)
     by_name = dict.fromkeys(map(str, range(num_examples)))
     sample = teacher.LabelledSample(folder="", titles={}, examples=by_name, labels=None, shards=[])
@@ -342,7 +342,7 @@ def test_classes_and_many_examples_give_a_light_network_more_crops_of_examples(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("dinov2_weights")
-def test_a_distillation_that_58b494cd_began_ends_with_a_resnet(
+def test_a_distillation_that_58b494cd_began_ends_with_the_light_network(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shutil.copytree(
@@ -354,7 +354,7 @@ def test_a_distillation_that_58b494cd_began_ends_with_a_resnet(
     monkeypatch.setattr(examples, "load_sam", no_sam)
     monkeypatch.chdir(tmp_path)
     assert run("distill", "photos", "detector", "examples=boxes.json", "num_steps=2") == 0
-    assert gwm.load("detector").object_finder.detector.network.recipe == RESNET
+    assert gwm.load("detector").object_finder.detector.network.recipe == LIGHT
 
 
 @pytest.mark.slow
@@ -399,7 +399,7 @@ def test_the_guides_onnx_recipe_gives_the_objects_of_gwm_load(
     description = Path("detector/segmenter.json")
     description.write_text(description.read_text().replace('"num_levels": 1', '"num_levels": 2'))
     assert run("export", "detector", "detector.onnx") == 0
-    recipe, _ = (block for block in BLOCKS if (block.page, block.language) == ("distilling.md", "python"))
+    (recipe,) = (block for block in BLOCKS if '("detector.onnx")' in block.text)
     find = gwm.load("detector", precision="float32")
     for image in (
         *(cv2.resize(shapes(21).image, size) for size in ((701, 533), (97, 120))),

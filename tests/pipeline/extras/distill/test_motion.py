@@ -1,6 +1,5 @@
 """Without examples, `gwm distill` learns from what moves, also where its teacher is blind or has yet to be trained."""
 
-import json
 import os
 import shutil
 import signal
@@ -31,10 +30,13 @@ from gwm.formats.instance_record import InstanceRecord
 from gwm.inputs.kinds import Source
 from gwm.io import storage
 from gwm_model import save_segmenter
+from gwm_model.detector.compact.network import CompactNetwork
+from gwm_model.detector.compact.recipes import LIGHT, RESNET
 from gwm_model.detector.training import new_head
 from gwm_model.networks.segmenter import general_segmenter
 from gwm_model.postprocessing.boxes import ious
 from tests.pipeline.extras.distill.test_distill import run, summary_of
+from tests.pipeline.training.test_reruns import drop_record_keys
 from tests.street import street, walkers
 
 pytestmark = pytest.mark.usefixtures("without_ray")
@@ -135,28 +137,37 @@ def test_the_sample_finds_a_rare_visitor_by_the_teachers_flow(blind_teacher: str
     assert summary_of(tmp_path / "detector")["motion"]["added_objects"] >= 4
 
 
-def test_an_output_that_an_earlier_version_began_goes_on_without_motion_and_with_its_resnet(
+def test_an_older_output_starts_its_work_again_once_and_a_finished_one_stays(
     blind_teacher: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any
 ) -> None:
-    words = (
-        "distill",
-        write_street(tmp_path / "inputs/street.mp4"),
-        tmp_path / "begun",
-        blind_teacher,
-        *BRIEFLY,
-    )
+    output = tmp_path / "begun"
+    words = "distill", write_street(tmp_path / "inputs/street.mp4"), output, blind_teacher, *BRIEFLY
+
+    def run_until_calibration() -> str:
+        with monkeypatch.context() as patch:
+            patch.setattr("gwm.extras.distill.distill.sam_for_check", Mock(side_effect=SystemExit))
+            with pytest.raises(SystemExit):
+                run(*words)
+        return capsys.readouterr().err
+
     with monkeypatch.context() as patch:
-        patch.setattr("gwm.extras.distill.teacher.copy_sample", lambda *_: sys.exit())
-        with pytest.raises(SystemExit):
-            run(*words)
-    record = json.loads((tmp_path / "begun/dataset.json").read_text())
-    del record["light_detector"]
-    (tmp_path / "begun/dataset.json").write_text(json.dumps(record))
-    built = Mock(wraps=training.CompactNetwork)
-    monkeypatch.setattr(training, "CompactNetwork", built)
-    assert run(*words) == 1
-    assert "finds no object" in capsys.readouterr().err
-    assert built.call_args.kwargs["recipe"].name == "resnet18"
+        patch.setattr(training, "CompactNetwork", lambda *_, **__: CompactNetwork(recipe=RESNET))
+        run_until_calibration()
+    drop_record_keys(output, "light_detector")
+    users_file = output / "work" / CHECKPOINTS / "notes.txt"
+    users_file.write_text("mine")
+    assert "training start again" in run_until_calibration()
+
+    monkeypatch.setattr(training, "train_step", Mock(side_effect=AssertionError("trained again")))
+    assert run(*words) == 0
+    assert gwm.load(output).object_finder.detector.network.recipe == LIGHT
+    assert users_file.read_text() == "mine"
+
+    drop_record_keys(output, "light_detector")
+    finished = {name: (output / name).read_bytes() for name in (*MODEL_FILES, "dataset.json")}
+    assert run(*words) == 0
+    assert {name: (output / name).read_bytes() for name in finished} == finished
+    assert "earlier version" not in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("num_videos", "wanted"), [(3, [24] * 3), (12, [16] * 12), (64, [12] * 16)])
