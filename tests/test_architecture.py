@@ -38,6 +38,7 @@ REVIEWED = {
     GWM / "formats": "one module for each thing that an output holds",
     GWM / "inputs": "one module for each way in which inputs are stored or named",
     GWM / "masks": "the masks job, from its chunks to its files and summary",
+    GWM / "resume": "one module for each question that a rerun asks, and one that deletes",
     GWM / "training": "the training job, from its batches to its validation",
     PROJECT / "gwm_model/detector": "one module for each step from labels to objects",
     PROJECT / "gwm_model/detector/compact": "the same steps for the compact detector",

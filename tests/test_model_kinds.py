@@ -9,7 +9,7 @@ from gwm_model.models.registry import KINDS
 from tests.test_architecture import GWM, PROJECT, SOURCES, run_with_blocked
 
 OPENERS = {PROJECT / "gwm_model/models/registry.py", GWM / "formats/model.py"}
-CLASS_OF_A_KIND = r"\b(Segmenter|ObjectFinder|VideoPredictor|Compact[A-Z]\w*)\b"
+CLASS_OF_A_KIND = r"\b(Segmenter|ObjectFinder|RegionPredictor|VideoPredictor|Compact[A-Z]\w*)\b"
 WAYS_TO_ASK = (
     r"is_(compact|segmenter)",
     rf"(isinstance|issubclass)\([^()]*(\([^()]*\))?[^()]*{CLASS_OF_A_KIND}",

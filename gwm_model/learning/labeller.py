@@ -27,7 +27,8 @@ from torch.nn import functional as F
 from gwm_model.learning.pseudo_labels import SURE
 from gwm_model.networks.heads import LinearProbe, joined
 from gwm_model.networks.small_unet import SmallUNet
-from gwm_model.scene.background import Background, Map, Picture, brightening, largest
+from gwm_model.scene.alignment import Picture
+from gwm_model.scene.background import Background, Map, exposure_difference, largest
 
 Flow = Float[np.ndarray, "h w 2"]
 
@@ -138,7 +139,7 @@ def cues(
 def _colour_cues(frame: Picture, background: Background, variation: Map) -> list[np.ndarray]:
     """Returns the eight cues that compare a frame with its background, after matching their brightness."""
     known = background.is_known
-    pixels = (frame - brightening(frame, background.median, known)).clip(0, 255).astype(np.float32)
+    pixels = (frame - exposure_difference(frame, background.median, known)).clip(0, 255).astype(np.float32)
     background_pixels = np.where(known[..., None], background.median, pixels)
     grey = cv2.cvtColor(pixels, cv2.COLOR_RGB2GRAY)
     background_grey = cv2.cvtColor(background_pixels, cv2.COLOR_RGB2GRAY)

@@ -182,7 +182,11 @@ NAMES = {
         "without_fringe": "without_halo",
         "PhotoLayer": "LinearProbe",
     },
-    "gwm_model.learning.objective": _moved("gwm_model.flow.motion", "NOISE_PX"),
+    "gwm_model.inference.stray_parts": {"remove_stray_parts": "drop_known_stray_parts"},
+    "gwm_model.learning.objective": {
+        **_moved("gwm_model.flow.motion", "NOISE_PX"),
+        "expected_residual": "gwm_model.released.wrappers:expected_residual",
+    },
     "gwm_model.networks.backbone": _moved("gwm_model.networks.hub", "HUB_FILE cached_dinov2"),
     "gwm_model.networks.heads": {"PhotoLayer": "LinearProbe"},
     "gwm_model.networks.segmenter": {

@@ -1,4 +1,4 @@
-"""Released functions and methods whose work `predict` and `postprocess` do today. See `aliases.py`."""
+"""Released functions and methods whose work others do today. See `aliases.py`."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -10,8 +10,10 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from gwm_model.config import RefineConfig
+from gwm_model.flow.motion import Basis
 from gwm_model.images import Image, batches_by_key, decode_image
 from gwm_model.inference.postprocess import NetworkOutput, postprocess
+from gwm_model.learning.objective import expected_loss
 from gwm_model.postprocessing.upsampling import upsample
 
 
@@ -63,6 +65,11 @@ def object_at_image_size(
 def decoded(pictures: Sequence[bytes]) -> list[Image]:
     """Decodes downscaled images."""
     return [*map(decode_image, pictures)]
+
+
+def expected_residual(masks: Tensor, flow: Tensor, basis: Basis, root: bool) -> Tensor:
+    """`expected_loss` with the `root` residual, or else the squared one."""
+    return expected_loss(masks, flow, basis, "root" if root else "squared")
 
 
 def _on(device: torch.device, outputs: Sequence[NetworkOutput]) -> list[NetworkOutput]:

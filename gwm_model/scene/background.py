@@ -30,7 +30,7 @@ Map = Float[np.ndarray, "h w"]
 
 FEWEST_FRAMES = 3
 """A pixel's background counts as unknown if fewer frames than this show it."""
-FEWEST_SHARED = 5
+MIN_SHARED_FRAMES = 5
 """A shared background needs this many frames. In the median of fewer, the frame to be labelled must count too."""
 MAX_MOVED_SHARE = 0.25
 """Frames share a background if at most this share of them shows another view."""
@@ -150,7 +150,7 @@ class Background:
         aligned = aligned_to_static_view(view, others)
         return cls.of(*aligned) if aligned else None
 
-    def renewing(self, earlier: Picture) -> Picture:
+    def apply_static_changes(self, earlier: Picture) -> Picture:
         """Updates an earlier background of this view with static changes, such as a chair that was moved.
 
         A changed region that also shows motion is left as it was: it is a visitor who has stayed for all these frames.
@@ -184,7 +184,7 @@ def aligned_to_static_view(
 
     A single frame is no evidence: where `alignment` finds no camera motion, it may only have failed to.
     """
-    if 1 + len(others) < FEWEST_SHARED:
+    if 1 + len(others) < MIN_SHARED_FRAMES:
         return None
     size = view.picture.shape[:2]
     aligned = [_warp_frame(view, np.eye(3), within)]
@@ -218,7 +218,7 @@ def largest(channels: np.ndarray) -> np.ndarray:
     return np.asarray(np.maximum(np.maximum(channels[..., 0], channels[..., 1]), channels[..., 2]))
 
 
-def brightening(
+def exposure_difference(
     frame: np.ndarray, other: np.ndarray, where: Bool[np.ndarray, "h w"]
 ) -> Float[np.ndarray, " 3"]:
     """Returns each channel's median difference between two frames, as an estimate of a change in exposure."""
@@ -234,7 +234,7 @@ def _match_exposure(frames: UInt8[np.ndarray, "N h w 3"], is_seen: Bool[np.ndarr
     """Returns aligned frames as signed integers, each shifted to the exposure of the first."""
     levels = frames.astype(np.int16)
     for frame, seen in zip(levels, is_seen, strict=True):
-        frame -= brightening(frame, frames[0], seen & is_seen[0]).astype(np.int16)
+        frame -= exposure_difference(frame, frames[0], seen & is_seen[0]).astype(np.int16)
     return levels
 
 

@@ -4,7 +4,7 @@
 #   docker build --file infra/docker/Dockerfile --target gpu --tag gwm:0.1.0-gpu .
 # torch's wheels bring CUDA along, so both start from the same small image; a GPU machine needs NVIDIA's container runtime,
 # and a driver for CUDA 13 (580 or newer).
-# Both hold the pretrained weights (DINOv2, SAM 2, ResNet-18, MobileNetV3 and RAFT), so a cluster needs no access to the Hugging Face hub. To leave
+# Both hold the pretrained weights (DINOv2, SAM 2, MobileNetV3 and RAFT), so a cluster needs no access to the Hugging Face hub. To leave
 # them out, for example because of their licences (infra/guides/weights.md), add --build-arg WEIGHTS=false.
 
 ARG PYTHON=3.11.14-slim-bookworm

@@ -16,7 +16,7 @@ from gwm_model.scene.background import (
     FEWEST_FRAMES,
     Background,
     _quantile,
-    brightening,
+    exposure_difference,
     largest,
     temporal_variation,
 )
@@ -456,7 +456,7 @@ def _plain_median(frames: np.ndarray, is_seen: np.ndarray) -> Background:
     """A background of all frames alike, in which whatever rests for long remains."""
     levels = frames.astype(np.int16)
     for frame, seen in zip(levels, is_seen, strict=True):
-        frame -= brightening(frame, frames[0], seen & is_seen[0]).astype(np.int16)
+        frame -= exposure_difference(frame, frames[0], seen & is_seen[0]).astype(np.int16)
     median = _quantile(levels, is_seen[..., None], 0.5)
     change = largest(abs(levels - median))
     spread = np.stack([_quantile(change, is_seen, share) for share in (0.5, 0.9)], -1)

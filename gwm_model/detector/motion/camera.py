@@ -9,7 +9,8 @@ import cv2
 import numpy as np
 
 from gwm_model.detector.motion.scene import FrameMotion, StaticScene
-from gwm_model.scene.background import FEWEST_SHARED, NumberedFrame, Picture, Region
+from gwm_model.scene.alignment import Picture, Region
+from gwm_model.scene.background import MIN_SHARED_FRAMES, NumberedFrame
 
 Obstacle = Literal["few_frames", "changing_light", "moving_camera"]
 """Why a video has no static scene."""
@@ -67,7 +68,7 @@ class StaticCamera:
     @staticmethod
     def of(references: Sequence[NumberedFrame], region: Region = None) -> "StaticCamera":
         """Builds the scenes from a video's reference frames. Only the pixels in a region of interest count."""
-        if len(references) < FEWEST_SHARED:
+        if len(references) < MIN_SHARED_FRAMES:
             return StaticCamera(obstacle="few_frames")
         within = None if region is None else _without_margin(region)
         groups = [*_by_light(references, within)]
@@ -105,7 +106,7 @@ def _by_light(frames: Sequence[NumberedFrame], within: Region) -> Iterator[list[
             for darkest in lights.values()
         ]
         largest = max(groups, key=len)
-        if len(largest) < FEWEST_SHARED:
+        if len(largest) < MIN_SHARED_FRAMES:
             return
         yield [frames[number] for number in largest]
         lights = {number: light for number, light in lights.items() if number not in largest}

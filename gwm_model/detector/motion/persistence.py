@@ -7,7 +7,7 @@ import cv2
 import numpy as np
 from jaxtyping import Float, UInt8
 
-from gwm_model.scene.background import Picture
+from gwm_model.scene.alignment import Picture
 
 Pictures = UInt8[np.ndarray, "N h w 3"]
 

@@ -11,18 +11,14 @@ from jaxtyping import Bool
 
 from gwm_model.detector.motion.persistence import Pictures, same_share
 from gwm_model.detector.objects import Box, Instance, component_instances
+from gwm_model.scene.alignment import Picture, Region, alignment, keeps_view, warped
 from gwm_model.scene.background import (
     Background,
     Map,
     NumberedFrame,
-    Picture,
-    Region,
     aligned_to_static_view,
-    alignment,
-    brightening,
-    keeps_view,
+    exposure_difference,
     largest,
-    warped,
 )
 
 
@@ -198,7 +194,9 @@ def _outline(region: Instance, picture: Picture) -> float:
 
 
 def _exposed_as(frame: Picture, background: Picture, within: Region) -> Picture:
-    offset = brightening(background, frame, np.ones(frame.shape[:2], np.bool_) if within is None else within)
+    offset = exposure_difference(
+        background, frame, np.ones(frame.shape[:2], np.bool_) if within is None else within
+    )
     return np.asarray(cv2.add(frame, (*offset.tolist(), 0)))
 
 

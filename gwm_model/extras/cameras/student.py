@@ -20,7 +20,7 @@ from gwm_model.cores import in_lists, on_all_cores
 from gwm_model.extras.cameras.views import Frame, gain_and_difference, nearest_views, thumbnail
 from gwm_model.networks.small_unet import SmallUNet
 from gwm_model.postprocessing.components import around
-from gwm_model.scene.background import alignment, warped
+from gwm_model.scene.alignment import alignment, warped
 
 Probability = Float[np.ndarray, "h w"]
 Window = tuple[slice, slice]

@@ -36,7 +36,8 @@ from gwm_model.memory import in_halves
 from gwm_model.networks.heads import joined
 from gwm_model.networks.precision import autocast, inference_precision
 from gwm_model.networks.segmenter import Segmenter
-from gwm_model.scene.background import Background, Map, NumberedFrame, alignment, temporal_variation
+from gwm_model.scene.alignment import alignment
+from gwm_model.scene.background import Background, Map, NumberedFrame, temporal_variation
 
 LABELLER_PX = (144, 256)
 """The labeller's input size at a zoom of 1."""
@@ -208,7 +209,9 @@ class PseudoLabeller:
         most_typical = others.pop(differences.argmin())
         background = Background.around(most_typical, others, [])
         median = (
-            np.rint(background.median).astype(np.uint8) if earlier is None else background.renewing(earlier)
+            np.rint(background.median).astype(np.uint8)
+            if earlier is None
+            else background.apply_static_changes(earlier)
         )
         for_labeller = Background(
             resize_map(median, self._labeller_px),

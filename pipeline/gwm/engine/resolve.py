@@ -66,7 +66,7 @@ def with_original_decoding(
     if isinstance(config, TrainConfig):  # it reads flow shards, and decodes no input
         return config
     decode: Any = existing.decode_options(config.decode) if existing else config.decode
-    if existing and existing.settings.due_tiff_checks and not decode.value_range:
+    if existing and existing.settings.recomputes_tiffs and not decode.value_range:
         check_old_range(
             sources,
             decode,

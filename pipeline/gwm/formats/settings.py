@@ -67,7 +67,7 @@ class OutputSettings:
     """Whether each video with results is checked once, and recomputed if its frames were numbered otherwise."""
     keeps_frames_of_begun_videos: bool = False
     """Whether a video with results keeps its choice of frames, where its time stamps would now give another."""
-    due_tiff_checks: bool = False
+    recomputes_tiffs: bool = False
     """Whether each TIFF with results is computed once more, as it may have been misread. So may the value range."""
     rechecks_range_of_all_formats: bool = False
     """Whether that range is also compared with inputs that are no TIFFs, in which it may miss sparse objects."""
@@ -113,6 +113,6 @@ def settings_of(record: Mapping[str, Any]) -> OutputSettings:
         converts_roi_units=has("times_as_shown"),
         rechecks_frame_numbers=not has("frames_as_shown"),
         keeps_frames_of_begun_videos=not has("times_as_shown"),
-        due_tiff_checks=not has("tiff_assumptions"),
+        recomputes_tiffs=not has("tiff_assumptions"),
         rechecks_range_of_all_formats=not has("tiff_axes"),
     )

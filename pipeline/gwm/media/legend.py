@@ -1,4 +1,9 @@
-"""The colours of classes, and the legend that names them in a picture."""
+"""The colours of classes, and the legend that names them in a picture.
+
+A legend shows each class's number and name. If all classes would fill more than half the height, it lists only those
+in the frame. OpenCV 5's font has Latin, Greek, Cyrillic, Chinese, Japanese and Korean letters, and OpenCV 4's only
+ASCII. A letter that the font lacks is shown as a question mark.
+"""
 
 import colorsys
 from collections.abc import Collection, Sequence

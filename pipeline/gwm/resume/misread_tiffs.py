@@ -110,7 +110,7 @@ class MisreadTiffs:
 
 def unchecked_stacks(output: Dataset) -> set[str]:
     """Returns the names of the TIFFs that have results as videos, and that no rerun has checked."""
-    if not output.record.settings.due_tiff_checks:
+    if not output.record.settings.recomputes_tiffs:
         return set()
     checked = _checked_digests(output)
     stacks = (

@@ -22,6 +22,9 @@ from gwm.io.listing import in_order
 
 MAX_UNREAD_CHUNKS = 16 * READERS
 """How many chunks are collected before their shards are read: enough to keep the reading threads busy."""
+MAX_FOREIGN_CHUNKS = MAX_UNREAD_CHUNKS
+"""Once so many chunks have proved to be another job's, any chunk of which the listing shows no image counts as such
+unread. Or a job of `*/cam1/*` would read all shards of `*/cam2/*` in every run, only for a count. Pruning reads all."""
 
 
 class Missing(NamedTuple):
@@ -118,6 +121,7 @@ class MissingCounts:
         self._counted_videos: set[int] = set()
         """The name hashes of the counted videos and archives, each of which may be missing from many units."""
         self._unread_chunks: list[Missing] = []
+        self._num_foreign_chunks = 0
 
     def add(self, missing: Missing) -> None:
         """Counts a unit's missing inputs, or leaves them to `count_unread` if its shard must be read for that."""
@@ -128,12 +132,19 @@ class MissingCounts:
         elif missing.entry.video_units:
             is_gone = self._scope.includes(missing.entry.input_name)
             self.add_known(missing, gone=missing.name_hashes if is_gone else set())
-        elif self._scope.begins_outside(missing.entry):
+        elif self._seems_foreign(missing):
             self.add_known(missing, gone=set())
         else:
             self._unread_chunks.append(missing)
             if len(self._unread_chunks) == MAX_UNREAD_CHUNKS:
                 self.count_unread()
+
+    def _seems_foreign(self, missing: Missing) -> bool:
+        """Whether a chunk's missing images are taken for another job's without reading their names."""
+        is_wholly_missing = len(missing.name_hashes) >= missing.entry.num_rows
+        if is_wholly_missing and self._num_foreign_chunks >= MAX_FOREIGN_CHUNKS:
+            return True
+        return self._scope.begins_outside(missing.entry)
 
     def add_known(self, missing: Missing, *, gone: set[int]) -> None:
         """Counts a unit's missing inputs, given the name hashes of those that are gone."""
@@ -148,6 +159,8 @@ class MissingCounts:
         gone_by_chunk = in_order(self._read_gone_images, self._unread_chunks, READERS)
         for missing, gone in zip(self._unread_chunks, gone_by_chunk, strict=True):
             self.add_known(missing, gone=gone)
+            if not gone:
+                self._num_foreign_chunks += 1
         self._unread_chunks = []
 
     def _read_gone_images(self, missing: Missing) -> set[int]:

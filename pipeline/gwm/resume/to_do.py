@@ -92,7 +92,7 @@ class JobInputs:
         else:
             output = follow_move(output, self.spec, config.decode, self.manifest, writes=not is_dry)
             self.output = output
-            if output.record.settings.due_tiff_checks:
+            if output.record.settings.recomputes_tiffs:
                 self._misread = MisreadTiffs(output, config.decode)
             self.root = output.root or input_root(self.spec)
 
@@ -326,6 +326,8 @@ class JobInputs:
                 work = collector.add(source)
                 if work is not None:
                     reconciler.update_output()  # outdated results must go before new ones are written
+                    if self._misread and tidy:
+                        self._misread.record(work.sources)
                     yield from reconciler.drain_counts()
                     yield work
             reconciler.update_output()

@@ -271,7 +271,7 @@ class BatchLoader:
             flow, label = self._flow_and_label(
                 frame, frame_id, pictures[row], stored_flow, maps_of_frame(maps, row)
             )
-            roi = None if frame_id is None else self.watched(frame_id, frame)
+            roi = None if frame_id is None else self.region_of_interest(frame_id, frame)
             if roi is not None:
                 flow, label = _restrict_to_roi(flow, label, roi)
             sample = CachedFrame(
@@ -338,7 +338,7 @@ class BatchLoader:
         is_residual = self.segmenter.residual_head is not None
         return is_residual or is_label_reliable(flow, has_prior=self.general_probe is not None)
 
-    def watched(self, frame_id: int, frame: Frame) -> np.ndarray | None:
+    def region_of_interest(self, frame_id: int, frame: Frame) -> np.ndarray | None:
         """Returns a frame's region of interest, or None. Anything outside it counts as background, even if it moves."""
         if not self._roi:
             return None

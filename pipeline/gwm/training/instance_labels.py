@@ -239,7 +239,7 @@ class InstanceLabeller:
         image, _ = without_bars(frame, self._loader.config)
         height, width = image.shape[:2]
         image = resize_image(image, *downscaled_size(height, width, LABELLING.max_frame_side_px))
-        watched = self._loader.watched(frame_id, frame)
+        watched = self._loader.region_of_interest(frame_id, frame)
         typical_size = float(np.median(sizes_in_video))
         return crop_around_motion(image, pseudo_label, watched, typical_size, np.random.default_rng(frame_id))
 

@@ -10,10 +10,10 @@ import numpy as np
 import PIL.Image
 import pytest
 import tifffile
-from tests.gwm_model.image_io.test_tiff import frames_of, noise, seen, written
 
 from gwm_model.image_io.decoding import MAX_PIXELS, UnreadableImageError, decode_file, decode_original
 from gwm_model.image_io.tiff.reader import TiffReader
+from tests.gwm_model.image_io.test_tiff import frames_of, noise, seen, written
 
 SIZE_PX = (48, 64)
 PICTURE = noise(*SIZE_PX)

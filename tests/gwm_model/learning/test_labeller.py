@@ -19,7 +19,8 @@ from gwm_model.learning.labeller import (
 )
 from gwm_model.learning.motion_agreement import motion_agreement
 from gwm_model.learning.pseudo_labels import NO_LABEL, SURE, pseudo_label_loss
-from gwm_model.scene.background import Background, NumberedFrame, alignment, temporal_variation
+from gwm_model.scene.alignment import alignment
+from gwm_model.scene.background import Background, NumberedFrame, temporal_variation
 
 HEIGHT, WIDTH, NUM_FRAMES = 72, 128, 16
 """The grid of the masks; frames have SCALE times its size."""

@@ -3,6 +3,7 @@
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -63,6 +64,20 @@ def test_counting_reads_no_shard_of_an_unshared_output_or_of_another_folder(
     write_photograph(Path(config.images, "trip/a.jpg"))
     assert num_gone(config, config.images) == 1
     assert num_gone(config, f"{config.images}/trip") == 0
+
+
+def test_counting_reads_only_a_few_shards_of_another_pattern(
+    config: SegmentConfig, segment_stages: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in "abcd":
+        write_photograph(Path(config.images, "other", f"{name}.png"))
+    segment_stages.run(replace(config, chunk_images=1))
+    Path(config.images, TRIP, "1.jpg").unlink()
+    monkeypatch.setattr("gwm.resume.missing.MAX_UNREAD_CHUNKS", 1)
+    monkeypatch.setattr("gwm.resume.missing.MAX_FOREIGN_CHUNKS", 1)
+    with mock.patch.object(Dataset, "read_shard", autospec=True, side_effect=Dataset.read_shard) as read:
+        assert num_gone(config, f"{config.images}/*/*.jpg") == 1
+    assert read.call_count == 2
 
 
 def test_a_damaged_shard_stops_neither_the_count_nor_the_search_for_a_move(config: SegmentConfig) -> None:

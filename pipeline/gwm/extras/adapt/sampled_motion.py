@@ -31,7 +31,8 @@ from gwm_model.networks.backbone import weights_from_environment
 from gwm_model.networks.hub import cached_dinov2
 from gwm_model.networks.segmenter import Segmenter, general_segmenter
 from gwm_model.postprocessing.components import split_components
-from gwm_model.scene.background import NOISE_LEVELS, Background, NumberedFrame, temporal_variation
+from gwm_model.scene.alignment import NOISE_LEVELS
+from gwm_model.scene.background import Background, NumberedFrame, temporal_variation
 
 BACKGROUND_FRAMES = 12
 PATCH_PX, CELLS = 14, 4

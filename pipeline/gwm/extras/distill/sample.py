@@ -1,4 +1,8 @@
-"""Chooses the images and frames that the teacher labels."""
+"""Chooses the images and frames that the teacher labels.
+
+Folders get shares by their sizes. Within these, files and frames are drawn at random by `seed`, so that all hours of
+the day occur. At most a quarter of `max_frames` videos get reference frames.
+"""
 
 import math
 import posixpath

@@ -44,7 +44,9 @@ def test_a_background_update_adopts_static_changes_but_not_an_object_that_moves_
     frames = np.stack([scenery()] * 12)
     for number, frame in enumerate(frames):
         frame[20:40, 30 + moves * (number % 4) :][:, :16] = 250
-    renewed = Background.of(frames, np.ones(frames.shape[:3], bool), np.arange(12.0)).renewing(scenery())
+    renewed = Background.of(frames, np.ones(frames.shape[:3], bool), np.arange(12.0)).apply_static_changes(
+        scenery()
+    )
     assert np.array_equal(renewed, scenery() if moves else frames[0])
 
 
