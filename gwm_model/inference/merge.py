@@ -88,7 +88,7 @@ def region_affinity(descriptors: Float[Tensor, "V K C"]) -> Float[Tensor, "V K K
 
     A region's descriptor is the probability-weighted mean of its features, or their sum, which has the same cosine.
     """
-    direction = descriptors / descriptors.norm(dim=-1, keepdim=True).clamp_min(1e-12)
+    direction: Tensor = descriptors / descriptors.norm(dim=-1, keepdim=True).clamp_min(1e-12)
     return (direction @ direction.transpose(1, 2)).clamp_min(MIN_AFFINITY)
 
 

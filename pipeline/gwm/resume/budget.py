@@ -121,7 +121,7 @@ def levelled(
         return float(np.round(added_frames, COST_DECIMALS).sum())
 
     levels = range(int(max_clips.max()) + 1)
-    affordable_level = bisect_right(levels, budget, key=cost_of) - 1
+    affordable_level = bisect_right(levels, float(budget), key=cost_of) - 1
     level_clips = clips_at(affordable_level)
 
     # The rest of the budget lifts the first inputs to the next level.
