@@ -15,10 +15,11 @@ from gwm.engine.stage import BUNDLE_S
 from gwm.resume.units import Bundle, Clip, Failure, Input, Outcome
 
 Planned = Clip | Failure | Outcome
+"""What planning yields: a clip, a unit that failed, or a count of finished units."""
 
-BUNDLES_OF_A_GROUP = 4
+BUNDLES_PER_GROUP = 4
 """A group of videos has frames for this many bundles, so that the usual frame sizes fill their own."""
-BUNDLES_OF_A_CPU = 4
+BUNDLES_PER_CPU = 4
 """Where CPUs compute the flow, a small job gets smaller bundles, until each CPU has this many."""
 GROUP_BYTES = 2**30
 """The most bytes that are read to plan one group of videos."""
@@ -41,29 +42,45 @@ def in_groups(
     inputs: Iterable[Input | Outcome], decode: DecodeConfig, num_cpus: int = 0
 ) -> Iterator[VideoGroup | Outcome]:
     """Gathers the videos of a budget into groups. `num_cpus` is the number of CPUs that share the flow, if any do."""
-    inputs, ahead = iter(inputs), list[Input | Outcome]()
-    total, enough = 0.0, BUNDLES_OF_A_CPU * num_cpus * decode.clip_frames
-    while total < enough and (each := next(inputs, None)) is not None:
-        ahead.append(each)
-        total += _frames_of(each, decode)
-    bundle_frames = (
-        decode.clip_frames if total >= enough else max(1, int(decode.clip_frames * total / enough))
-    )
-    group, num_frames, num_bytes = list[Input | Outcome](), 0.0, 0.0
-    for each in chain(ahead, inputs):
-        if isinstance(each, Outcome) and not group:
-            yield each
+    remaining = iter(inputs)
+    first_inputs, bundle_frames = _look_ahead(remaining, decode, num_cpus)
+    group: list[Input | Outcome] = []
+    num_frames = num_bytes = 0.0
+    for video in chain(first_inputs, remaining):
+        if isinstance(video, Outcome) and not group:
+            yield video
             continue
-        group.append(each)
-        num_frames, num_bytes = num_frames + _frames_of(each, decode), num_bytes + _bytes_to_plan(each)
-        if num_frames >= BUNDLES_OF_A_GROUP * bundle_frames or num_bytes >= GROUP_BYTES:
+        group.append(video)
+        num_frames += _expected_frames(video, decode)
+        num_bytes += _bytes_to_plan(video)
+        if num_frames >= BUNDLES_PER_GROUP * bundle_frames or num_bytes >= GROUP_BYTES:
             yield VideoGroup(group, bundle_frames)
-            group, num_frames, num_bytes = [], 0.0, 0.0
+            group = []
+            num_frames = num_bytes = 0.0
     if group:
         yield VideoGroup(group, bundle_frames)
 
 
-def _frames_of(video: Input | Outcome, decode: DecodeConfig) -> float:
+def _look_ahead(
+    inputs: Iterator[Input | Outcome], decode: DecodeConfig, num_cpus: int
+) -> tuple[list[Input | Outcome], int]:
+    """Takes inputs until they can keep all CPUs busy; returns them, and the number of frames for a bundle.
+
+    A bundle has `decode.clip_frames` frames, or fewer in proportion if the inputs end before that.
+    """
+    enough_frames = BUNDLES_PER_CPU * num_cpus * decode.clip_frames
+    taken: list[Input | Outcome] = []
+    num_frames = 0.0
+    while num_frames < enough_frames:
+        video = next(inputs, None)
+        if video is None:
+            return taken, max(1, int(decode.clip_frames * num_frames / enough_frames))
+        taken.append(video)
+        num_frames += _expected_frames(video, decode)
+    return taken, decode.clip_frames
+
+
+def _expected_frames(video: Input | Outcome, decode: DecodeConfig) -> float:
     """Estimates how many frames will be sampled from a video, before it is opened."""
     if isinstance(video, Outcome):
         return 0
@@ -72,6 +89,7 @@ def _frames_of(video: Input | Outcome, decode: DecodeConfig) -> float:
 
 
 def _bytes_to_plan(video: Input | Outcome) -> float:
+    """Estimates how many bytes of a video are read to split it into clips."""
     if isinstance(video, Outcome):
         return 0
     source = video.sources[0]
@@ -81,37 +99,44 @@ def _bytes_to_plan(video: Input | Outcome) -> float:
 
 def in_bundles(planned: Iterable[Planned], max_frames: int) -> Iterator[Bundle | Planned]:
     """Yields clips in bundles of one frame size and up to `max_frames` frames; what is left over shares bundles."""
-    waiting, since_s = dict[tuple[int, int] | None, list[Planned]](), time.monotonic()
+    # By frame size, which is None for failures and counts.
+    waiting: dict[tuple[int, int] | None, list[Planned]] = {}
+    last_yield_s = time.monotonic()
     for unit in planned:
         size = (unit.height_px, unit.width_px) if isinstance(unit, Clip) else None
         ready = []
         if size and math.prod(size) > LARGEST_FRAME_PX:
             ready.append([unit])
         else:
-            if size in waiting and _num_frames([*waiting[size], unit]) > max_frames:
+            would_overflow = size in waiting and _num_frames([*waiting[size], unit]) > max_frames
+            if would_overflow:
                 ready.append(waiting.pop(size))
             waiting.setdefault(size, []).append(unit)
             if _num_frames(waiting[size]) >= max_frames:
                 ready.append(waiting.pop(size))
-        if not ready and time.monotonic() - since_s > BUNDLE_S:
-            ready, waiting = _joined(waiting.values(), max_frames), {}
+        # If planning is slow, the later stages do not wait for full bundles.
+        if not ready and time.monotonic() - last_yield_s > BUNDLE_S:
+            ready = _join_leftovers(waiting.values(), max_frames)
+            waiting = {}
         for units in ready:
             yield _bundle(units)
-            since_s = time.monotonic()
-    yield from map(_bundle, _joined(waiting.values(), max_frames))
+            last_yield_s = time.monotonic()
+    yield from map(_bundle, _join_leftovers(waiting.values(), max_frames))
 
 
-def _joined(parts: Iterable[list[Planned]], max_frames: int) -> list[list[Planned]]:
+def _join_leftovers(leftovers: Iterable[list[Planned]], max_frames: int) -> list[list[Planned]]:
+    """Concatenates consecutive lists of units, as long as the result has at most `max_frames` frames."""
     joined: list[list[Planned]] = []
-    for part in parts:
-        if joined and _num_frames(joined[-1] + part) <= max_frames:
-            joined[-1] += part
+    for units in leftovers:
+        if joined and _num_frames(joined[-1] + units) <= max_frames:
+            joined[-1] += units
         else:
-            joined.append(part)
+            joined.append(units)
     return joined
 
 
 def _num_frames(units: Iterable[Planned]) -> int:
+    """Counts the frames for which the clips among these units get flow."""
     return sum(len(unit.own_places) for unit in units if isinstance(unit, Clip))
 
 

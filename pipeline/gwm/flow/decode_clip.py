@@ -1,6 +1,7 @@
 """Decodes a clip's frames at the size at which flow is estimated, and splits them into shots."""
 
-from collections.abc import Iterator, Sequence
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Sequence
 
 import cv2
 import numpy as np
@@ -39,9 +40,11 @@ class DecodeClip(Stage[Clip, Clip]):
     resources = SHARES_A_CPU
 
     def __init__(self, job: Job[PrepareConfig]) -> None:
-        self._limits, self._roi = job.config.decode, RegionsOfInterest.of(job.output)
-        self._skips = job.config.skip_motionless and job.config.estimate_flow.files is None
-        self._gaps, self._store = job.config.estimate_flow.gaps, job.config.store
+        self._limits = job.config.decode
+        self._roi = RegionsOfInterest.of(job.output)
+        self._skips_motionless = job.config.skip_motionless and job.config.estimate_flow.files is None
+        self._gaps = job.config.estimate_flow.gaps
+        self._store = job.config.store
         self._num_threads = max(1, int(job.config.placement.decode_clip.num_cpus))
 
     def work(self, unit: Clip) -> Iterator[Clip]:
@@ -52,56 +55,78 @@ class DecodeClip(Stage[Clip, Clip]):
                 *size, self._limits, num_threads=self._num_threads, keep_open=unit.is_continued
             )
         unit.notes = [*unit.notes, *notes, *unit.files.notes(unit.source, self._limits)]
-        begins = _shot_starts(unit, unit.frames)
-        unit.shot = np.maximum.accumulate(np.where(begins, unit.frame_index, 0), dtype=np.int32)
+        starts_shot = _shot_starts(unit, unit.frames)
+        # A shot has the number of its first frame.
+        unit.shot = np.maximum.accumulate(np.where(starts_shot, unit.frame_index, 0), dtype=np.int32)
         if isinstance(unit, SampledClip):
-            self._keep_moving_frames(unit, unit.frames)
-            _keep_pairs(unit, unit.frames, unit.shot, self._gaps)
-        elif not begins.all() and self._is_motionless(unit, unit.frames, unit.shot.tolist()):
+            contexts = self._moving_contexts(unit, unit.frames)
+            if not contexts:
+                raise NothingToDoError("nothing moves in it")
+            unit.sampled = list(contexts)
+            self._add_background_frames(unit, unit.frames, contexts.values())
+            _drop_unpaired_frames(unit, unit.frames, unit.shot, self._gaps)
+        elif not starts_shot.all() and self._should_skip(unit, unit.frames, unit.shot.tolist()):
             raise NothingToDoError("nothing moves in it")
         yield unit
 
-    def _is_motionless(self, clip: Clip, frames: Frames, shots: Sequence[int]) -> bool:
+    def _should_skip(self, clip: Clip, frames: Frames, shots: Sequence[int]) -> bool:
         """Returns whether to skip these frames because nothing changes in the region of interest."""
-        if not self._skips:
+        if not self._skips_motionless:
             return False
         source_px = clip.source_height_px, clip.source_width_px
-        watched = self._roi.watched(clip.source, source_px, (clip.height_px, clip.width_px))
-        frames = frames if watched is None else np.where(watched, frames, frames[0])
+        region = self._roi.watched(clip.source, source_px, (clip.height_px, clip.width_px))
+        if region is not None:
+            frames = np.where(region, frames, frames[0])  # all else stands still
         return is_motionless(frames.transpose(0, 2, 3, 1), shots)
 
-    def _keep_moving_frames(self, clip: SampledClip, frames: Frames) -> None:
-        """Drops a clip's sampled frames that show no motion; stores JPEGs of frames for background estimation."""
-        place_of, gaps = {position: place for place, position in enumerate(clip.positions)}, self._gaps
-        windows = {}
+    def _moving_contexts(self, clip: SampledClip, frames: Frames) -> dict[int, list[int]]:
+        """Maps the position of each sampled frame that shows motion to the indices of the `frames` around it."""
+        contexts = {}
         for position in clip.sampled:
-            places = [place_of[each] for each in context_of(position, clip.positions[-1] + 1, gaps)]
-            if not self._is_motionless(clip, frames[places], [0] * len(places)):
-                windows[position] = places
-        if not windows:
-            raise NothingToDoError("nothing moves in it")
+            indices = _indices_in(clip, context_of(position, clip.positions[-1] + 1, self._gaps))
+            if not self._should_skip(clip, frames[indices], shots=[0] * len(indices)):
+                contexts[position] = indices
+        return contexts
+
+    def _add_background_frames(
+        self, clip: SampledClip, frames: Frames, contexts: Iterable[list[int]]
+    ) -> None:
+        """Gives a clip JPEGs for estimating backgrounds: from all over the video, and of each context's two ends."""
         size = fitted_size(clip.height_px, clip.width_px, self._store.height_px, self._store.width_px)
 
-        def encoded(place: int) -> ContextFrame:
-            image = resize_image(frames[place].transpose(1, 2, 0), *size)
-            return ContextFrame(clip.frame_index[place], encode_pixels(".jpg", image, CONTEXT_JPEG))
+        def encode(index: int) -> ContextFrame:
+            image = resize_image(frames[index].transpose(1, 2, 0), *size)
+            return ContextFrame(clip.frame_index[index], encode_pixels(".jpg", image, CONTEXT_JPEG))
 
-        clip.background = [encoded(place_of[position]) for position in clip.background_positions]
-        clip.nearby = [[encoded(places[0]), encoded(places[-1])] for places in windows.values()]
-        clip.sampled = [*windows]
+        clip.background = [encode(index) for index in _indices_in(clip, clip.background_positions)]
+        clip.nearby = [[encode(indices[0]), encode(indices[-1])] for indices in contexts]
 
 
-def _keep_pairs(clip: SampledClip, frames: Frames, shot: npt.NDArray[np.int32], gaps: Sequence[int]) -> None:
+def _indices_in(clip: SampledClip, positions: Iterable[int]) -> list[int]:
+    """Converts positions among the video's selected frames to indices of the clip's decoded frames."""
+    return [bisect_left(clip.positions, position) for position in positions]
+
+
+def _drop_unpaired_frames(
+    clip: SampledClip, frames: Frames, shot: npt.NDArray[np.int32], gaps: Sequence[int]
+) -> None:
     """Drops the frames that a clip's flow does not need, which are most: the next stage may be on another machine."""
-    spans = (decoded_span(position, position + 1, clip.positions[-1] + 1, gaps) for position in clip.sampled)
-    needed = sorted({position for span in spans for position in range(*span)})
-    places = np.searchsorted(clip.positions, needed).tolist()
-    clip.positions, clip.frames, clip.shot = needed, frames[places], shot[places]
-    clip.frame_index, clip.pts_s = [clip.frame_index[t] for t in places], [clip.pts_s[t] for t in places]
+    needed: set[int] = set()
+    for position in clip.sampled:
+        start, stop = decoded_span(position, position + 1, clip.positions[-1] + 1, gaps)
+        needed.update(range(start, stop))
+    positions = sorted(needed)
+    indices = _indices_in(clip, positions)
+    clip.positions = positions
+    clip.frames = frames[indices]
+    clip.shot = shot[indices]
+    clip.frame_index = [clip.frame_index[index] for index in indices]
+    clip.pts_s = [clip.pts_s[index] for index in indices]
 
 
 def _shot_starts(clip: Clip, frames: Frames) -> npt.NDArray[np.bool_]:
     """Returns whether each frame starts a shot. A gap between sampled frames counts as a cut, as it may hide one."""
     positions = clip.positions if isinstance(clip, SampledClip) else range(len(frames))
-    runs = np.split(frames.transpose(0, 2, 3, 1), np.flatnonzero(np.diff(positions) > 1) + 1)
-    return np.concatenate([[True, *find_cuts(run)] for run in runs])
+    after_gaps = np.flatnonzero(np.diff(positions) > 1) + 1
+    consecutive_runs = np.split(frames.transpose(0, 2, 3, 1), after_gaps)
+    return np.concatenate([[True, *find_cuts(run)] for run in consecutive_runs])

@@ -1,7 +1,7 @@
 """The stage that runs the flow estimator: it computes the optical flow from a clip's frames to their neighbours."""
 
 import hashlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import cast, get_args
 
@@ -42,8 +42,8 @@ def load_estimator(
                 precision=config.precision,
             )
     except (ValueError, OSError) as error:
-        fits = getattr(error, "fits", None)  # weights of the other RAFT
-        hint = f"; give {section}estimator={fits}" if fits else ""
+        fitting_estimator = getattr(error, "fits", None)  # set for weights of the other RAFT
+        hint = f"; give {section}estimator={fitting_estimator}" if fitting_estimator else ""
         subject = f"{section}weights" if section else "Optical flow"
         raise GwmError(f"{subject}: {error}{hint}.") from error
 
@@ -69,9 +69,11 @@ def with_shared_weights(job: Job[PrepareConfig]) -> Job[PrepareConfig]:
     content = file.read_bytes()
     # A user's file may have other weights under the same name in the next run.
     name = file.name if downloaded else f"{hashlib.sha256(content).hexdigest()[:16]}{file.suffix}"
-    if not storage.exists(copy := storage.join(job.output.url, "models", name)):
+    copy_url = storage.join(job.output.url, "models", name)
+    if not storage.exists(copy_url):
         ownership.write_file(job.output.url, f"models/{name}", content)
-    return replace(job, config=replace(job.config, estimate_flow=replace(config, weights=copy)))
+    config = replace(config, weights=copy_url)
+    return replace(job, config=replace(job.config, estimate_flow=config))
 
 
 class EstimateFlow(Stage[Clip, Clip]):
@@ -102,56 +104,80 @@ class EstimateFlow(Stage[Clip, Clip]):
             if clip.frames is not None:
                 by_size.setdefault(clip.frames.shape[1:], []).append((clip, clip.frames))
         for clips in by_size.values():
-            own, num_before = list[int](), 0
-            for clip, frames in clips:
-                own += [num_before + place for place in clip.own_places]
-                num_before += len(frames)
-            # At a video's end, a pair reaches into the next clip. `work` stores no flow there.
-            joined = torch.from_numpy(np.concatenate([frames for _, frames in clips]))
-            found = self._source(joined, self._config.estimate_flow.gaps, only=own)
-            start = 0
-            for clip, _ in clips:
-                stop = start + len(clip.own_places)
-                clip.flow_px, start = {gap: flow[start:stop].numpy() for gap, flow in found.items()}, stop
+            _estimate_together(self._source, clips, self._config.estimate_flow.gaps)
 
     def work(self, unit: Clip) -> Iterator[Clip]:
         """Fills in the clip's `flow`, and drops the neighbouring frames that were only decoded as flow targets."""
-        frames, shot = unit.frames, unit.shot
+        frames = unit.frames
+        shot = unit.shot
         if frames is None or shot is None:
             raise ValueError("a clip must be decoded first")
-        store, gaps = self._config.store, self._config.estimate_flow.gaps
-        size = fitted_size(unit.height_px, unit.width_px, store.height_px, store.width_px)
-        own = [*unit.own_places]
-        exists = {
-            gap: np.array([0 <= t + gap < len(frames) and shot[t + gap] == shot[t] for t in own], np.bool_)
-            for gap in gaps
-        }
-        if unit.video_units == 1 and not any(each.any() for each in exists.values()):
+        indices = list(unit.own_places)  # of the frames that get flow
+        exists = {gap: _has_target(indices, gap, shot) for gap in self._config.estimate_flow.gaps}
+        is_whole_video = unit.video_units == 1
+        if is_whole_video and not any(has_flow.any() for has_flow in exists.values()):
             raise UnitError(
                 f"{unit.source} has a cut between all its frames, so there is no motion to train on"
             )
-        found: dict[int, Tensor] | dict[int, FlowPx]
-        if unit.flow_px is not None:
-            found, unit.flow_px = unit.flow_px, None
+        unit.flow = self._clip_flow(unit, frames, exists)
+        unit.frames = frames[indices]
+        unit.shot = shot[indices]
+        unit.frame_index = [unit.frame_index[index] for index in indices]
+        unit.pts_s = [unit.pts_s[index] for index in indices]
+        yield unit
+
+    def _clip_flow(self, clip: Clip, frames: Frames, exists: Mapping[int, npt.NDArray[np.bool_]]) -> ClipFlow:
+        """Returns a clip's flow as it is stored. It uses up the clip's `flow_px`, or else reads or estimates flow."""
+        gaps = self._config.estimate_flow.gaps
+        flow_by_gap: dict[int, Tensor] | dict[int, FlowPx]
+        if clip.flow_px is not None:
+            flow_by_gap = clip.flow_px
+            clip.flow_px = None
         elif isinstance(self._source, FlowFiles):
-            found = self._source(unit, exists)
+            flow_by_gap = self._source(clip, exists)
         else:
-            found = self._source(torch.from_numpy(np.ascontiguousarray(frames)), gaps, only=own)
+            flow_by_gap = self._source(
+                torch.from_numpy(np.ascontiguousarray(frames)), gaps, only=list(clip.own_places)
+            )
+        store = self._config.store
+        height_px, width_px = fitted_size(clip.height_px, clip.width_px, store.height_px, store.width_px)
         vectors = {}
         for gap in gaps:
-            flow_px = torch.as_tensor(found.pop(gap)).cpu().numpy()
-            vectors[gap] = stored_flow(flow_px, exists[gap], *size)
-        unit.flow = ClipFlow(
-            height_px=size[0],
-            width_px=size[1],
+            flow_px = torch.as_tensor(flow_by_gap.pop(gap)).cpu().numpy()
+            vectors[gap] = stored_flow(flow_px, exists[gap], height_px, width_px)
+        return ClipFlow(
+            height_px=height_px,
+            width_px=width_px,
             vectors=vectors,
             exists=exists,
             weights_sha256=self._source.weights_sha256 or "",
             precision=self._source.precision,
         )
-        unit.frames, unit.shot = frames[own], shot[own]
-        unit.frame_index, unit.pts_s = [unit.frame_index[t] for t in own], [unit.pts_s[t] for t in own]
-        yield unit
+
+
+def _estimate_together(
+    estimator: FlowEstimator, clips: Sequence[tuple[Clip, Frames]], gaps: Sequence[int]
+) -> None:
+    """Estimates the flow of clips of one frame size as if they were one video, and sets each clip's `flow_px`."""
+    indices: list[int] = []  # of the joined frames that get flow
+    num_before = 0
+    for clip, frames in clips:
+        indices += [num_before + index for index in clip.own_places]
+        num_before += len(frames)
+    # At a video's end, a pair reaches into the next clip. `EstimateFlow.work` stores no flow there.
+    joined = torch.from_numpy(np.concatenate([frames for _, frames in clips]))
+    flow_by_gap = estimator(joined, gaps, only=indices)
+    start = 0
+    for clip, _ in clips:
+        stop = start + len(clip.own_places)
+        clip.flow_px = {gap: flow[start:stop].numpy() for gap, flow in flow_by_gap.items()}
+        start = stop
+
+
+def _has_target(indices: Sequence[int], gap: int, shot: npt.NDArray[np.int32]) -> npt.NDArray[np.bool_]:
+    """Marks those of the frames at `indices` for which the frame `gap` later exists, and is in the same shot."""
+    has_target = [0 <= index + gap < len(shot) and shot[index + gap] == shot[index] for index in indices]
+    return np.array(has_target, np.bool_)
 
 
 def stored_flow(
@@ -175,7 +201,7 @@ def resize_flow(flow_px: npt.NDArray[np.float32], height_px: int, width_px: int)
     method = cv2.INTER_AREA if shrinks else cv2.INTER_LINEAR
     scale = (width_px / width, height_px / height)
     resized = [
-        cv2.resize(part, (width_px, height_px), interpolation=method) * np.float32(factor)
-        for part, factor in zip(flow_px, scale, strict=True)
+        cv2.resize(component, (width_px, height_px), interpolation=method) * np.float32(factor)
+        for component, factor in zip(flow_px, scale, strict=True)
     ]
     return np.stack(resized)

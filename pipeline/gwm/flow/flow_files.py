@@ -30,7 +30,9 @@ FLO_MAGIC = 202021.25
 FLO_UNKNOWN_PX = 1e9
 """In a .flo file, a component larger than this marks the pixel's flow as unknown."""
 KITTI_ZERO = 2**15
+"""The value that stands for no motion in a KITTI PNG."""
 SUFFIXES = (".flo", ".png")
+"""The suffixes of flow files, the preferred one first."""
 
 
 def encode_flo(flow: FlowPx) -> bytes:
@@ -69,8 +71,10 @@ def decode_kitti(encoded: bytes) -> FlowPx:
     bgr = cv2.imdecode(np.frombuffer(encoded, np.uint8), cv2.IMREAD_UNCHANGED) if encoded else None
     if bgr is None or bgr.dtype != np.uint16 or bgr.ndim != 3 or bgr.shape[2] != 3:
         raise ValueError("it is not a PNG with three channels of 16 bits")
-    flow = (bgr[..., :0:-1].transpose(2, 0, 1).astype(np.float32) - KITTI_ZERO) / FLOW_SCALE
-    return np.where(bgr[..., 0] > 0, flow, np.float32(np.nan))
+    red_and_green = bgr[..., 2:0:-1].transpose(2, 0, 1)
+    flow = (red_and_green.astype(np.float32) - KITTI_ZERO) / FLOW_SCALE
+    known = bgr[..., 0] > 0
+    return np.where(known, flow, np.float32(np.nan))
 
 
 def read_flow_file(url: str) -> FlowPx:
@@ -101,22 +105,27 @@ class FlowFiles:
 
         Raises UnitError if a file is missing, broken, not of the others' size, or not dense.
         """
-        return {gap: self._read(clip, gap, wanted) for gap, wanted in exists.items()}
+        return {gap: self._read_gap(clip, gap, wanted) for gap, wanted in exists.items()}
 
-    def _read(self, clip: Clip, gap: int, wanted: npt.NDArray[np.bool_]) -> FlowPx:
+    def _read_gap(self, clip: Clip, gap: int, wanted: npt.NDArray[np.bool_]) -> FlowPx:
+        """Reads the flow of a clip's `wanted` frames for one gap; the other frames get zeros."""
         folder = storage.join(self._folders[gap], video_folder(clip.source))
         with present(folder):
             files = {PurePosixPath(url).name: url for url in storage.list_folder(folder)}
         flows: list[FlowPx | None] = []
         for stem, is_wanted in zip(_frame_stems(clip), wanted, strict=True):
-            flows.append(self._dense(_file_of(stem, files, folder)) if is_wanted else None)
-        sizes = {flow.shape for flow in flows if flow is not None} or {(2, clip.height_px, clip.width_px)}
-        if len(sizes) > 1:
+            if is_wanted:
+                flows.append(self._read_dense(_find_flow_file(stem, files, folder)))
+            else:
+                flows.append(None)
+        shapes = {flow.shape for flow in flows if flow is not None}
+        if len(shapes) > 1:
             raise UnitError(f"{folder} has flow files of different sizes")
-        shape = sizes.pop()
+        shape = shapes.pop() if shapes else (2, clip.height_px, clip.width_px)
         return np.stack([np.zeros(shape, np.float32) if flow is None else flow for flow in flows])
 
-    def _dense(self, url: str) -> FlowPx:
+    def _read_dense(self, url: str) -> FlowPx:
+        """Reads a flow file in the sandbox. Raises UnitError unless every pixel has flow."""
         flow: FlowPx = sandboxed(self._limits, read_flow_file, url)
         if not np.isfinite(flow).all():
             raise UnitError(f"{url} has pixels without flow")
@@ -130,8 +139,9 @@ def _frame_stems(clip: Clip) -> Sequence[str]:
     return [f"{number:05d}" for number in clip.frame_index[clip.own]]
 
 
-def _file_of(stem: str, files: Mapping[str, str], folder: str) -> str:
-    found = [files[name] for suffix in SUFFIXES if (name := f"{stem}{suffix}") in files]
-    if not found:
-        raise UnitError(f"there is no {storage.join(folder, stem)}.flo or .png")
-    return found[0]
+def _find_flow_file(stem: str, files: Mapping[str, str], folder: str) -> str:
+    """Returns the URL of a frame's flow file, given the folder's URLs by name. Raises UnitError if it has none."""
+    for suffix in SUFFIXES:
+        if stem + suffix in files:
+            return files[stem + suffix]
+    raise UnitError(f"there is no {storage.join(folder, stem)}.flo or .png")

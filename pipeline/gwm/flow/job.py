@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any
 
 from gwm.common.console import say
+from gwm.common.fingerprint import Scalar
 from gwm.common.local_ray import is_one_machine
 from gwm.config import DecodeConfig, PrepareConfig
 from gwm.engine.executor import Stages
@@ -21,7 +22,7 @@ from gwm.flow.estimate_flow import EstimateFlow, with_shared_weights
 from gwm.flow.plan_clips import PlanClips
 from gwm.flow.write_flow_shard import WriteFlowShard
 from gwm.formats.dataset import Dataset
-from gwm.formats.record import read_record
+from gwm.formats.record import DatasetRecord, read_record
 from gwm.resume.to_do import JobInputs
 from gwm.resume.units import Input, Outcome
 
@@ -33,54 +34,67 @@ CHEAP_DECODING_PX = 3 * 10**10
 
 def with_sampling(config: PrepareConfig, videos: JobInputs) -> PrepareConfig:
     """Returns the config set to spend `max_frames` on single frames or on short clips, as any earlier run did."""
-    decode, begun = config.decode, Dataset.found(config.output)
+    decode = config.decode
+    existing = Dataset.found(config.output)
     if decode.spread_frames is not None:
         return config
-    if begun and (spread_frames := begun.record.number("decode.spread_frames")):
+    recorded_spread = existing.record.number("decode.spread_frames") if existing else None
+    if existing and recorded_spread:
         if config.max_frames is None:
             say(
-                f"gwm: {begun.url} was started with a frame budget. This run has none, so all frames get flow; "
+                f"gwm: {existing.url} was started with a frame budget. This run has none, so all frames get flow; "
                 "give max_frames again to limit them."
             )
-        return replace(config, decode=replace(decode, spread_frames=spread_frames))
-    if config.max_frames is None or decode.clip_frames != DecodeConfig().clip_frames:
+        return replace(config, decode=replace(decode, spread_frames=recorded_spread))
+    is_clip_length_given = decode.clip_frames != DecodeConfig().clip_frames
+    if config.max_frames is None or is_clip_length_given:
         return config
-    if begun or decode.max_clips or config.estimate_flow.files:
-        clip_frames = (begun and begun.record.number("decode.clip_frames")) or SHORT_CLIP_FRAMES
-        return replace(config, decode=replace(decode, clip_frames=clip_frames))
-    spread_frames = max(1, config.max_frames // max(1, videos.num_videos()))
-    return replace(config, decode=replace(decode, spread_frames=spread_frames))
+    if existing:
+        decode = replace(
+            decode, clip_frames=existing.record.number("decode.clip_frames") or SHORT_CLIP_FRAMES
+        )
+    elif decode.max_clips or config.estimate_flow.files:
+        decode = replace(decode, clip_frames=SHORT_CLIP_FRAMES)
+    else:
+        frames_per_video = config.max_frames // max(1, videos.num_videos())
+        decode = replace(decode, spread_frames=max(1, frames_per_video))
+    return replace(config, decode=decode)
 
 
 def flow_job(config: PrepareConfig, videos: JobInputs) -> Job[PrepareConfig]:
     """Returns the job that computes optical flow for `videos`, with its options resolved; writes nothing."""
-    config = config if config.estimate_flow.has_network else replace(config, device="cpu")
-    existing, share_px = read_record(config.output), 0
-    if config.decode.spread_frames is not None:
-        share_px = (
-            existing.settings.even_sampling_px
-            if existing
-            else CHEAP_DECODING_PX // max(1, videos.num_videos())
-        )
-    job = resolve(
-        "prepare", config, existing, {"even_sampling_px": share_px} if share_px else {}, sources=videos
-    )
+    if not config.estimate_flow.has_network:
+        config = replace(config, device="cpu")
+    existing = read_record(config.output)
+    even_sampling_px = _even_sampling_px(config, videos, existing)
+    contents: dict[str, Scalar] = {"even_sampling_px": even_sampling_px} if even_sampling_px else {}
+    job = resolve("prepare", config, existing, contents, sources=videos)
     return job.without("max_frames")  # a larger budget adds to the same output
+
+
+def _even_sampling_px(config: PrepareConfig, videos: JobInputs, existing: DatasetRecord | None) -> int:
+    """Returns how many pixels of a video may be decoded to sample it evenly; 0 if no single frames are sampled."""
+    if config.decode.spread_frames is None:
+        return 0
+    if existing:
+        return existing.settings.even_sampling_px
+    return CHEAP_DECODING_PX // max(1, videos.num_videos())
 
 
 def compute_flow(run: Run, job: Job[PrepareConfig], videos: JobInputs, workload: Workload) -> dict[str, Any]:
     """Computes the optical flow that the output still lacks, as Parquet files; returns the run's summary."""
-    shared = job if is_one_machine(job.config.placement) else with_shared_weights(job)
+    job_with_weights = job if is_one_machine(job.config.placement) else with_shared_weights(job)
     stages = (
         PlanClips(job),  # a video -> its clips; reads packets
         DecodeClip(job),  # bound by the codec
-        EstimateFlow(shared),  # bound by the network, which every worker of its pool holds
+        EstimateFlow(job_with_weights),  # bound by the network, which every worker of its pool holds
         WriteFlowShard(job),  # bound by storage
     )
     with run.start(job, workload, unit="clips") as running:
         # Short and motionless videos leave some of a frame budget, which the next pass gives to the others.
-        while _add_clips(running, stages, videos) and _has_budget_left(job, videos):
-            pass
+        has_added = _add_clips(running, stages, videos)
+        while has_added and _has_budget_left(job, videos):
+            has_added = _add_clips(running, stages, videos)
         return running.write_summary(
             videos=running.totals.num_inputs,
             rows=running.totals.num_rows,
@@ -92,23 +106,28 @@ def compute_flow(run: Run, job: Job[PrepareConfig], videos: JobInputs, workload:
 def _add_clips(running: JobRun, stages: Stages, videos: JobInputs) -> bool:
     """Decodes unfinished clips and computes and writes their flow; returns whether any was written or skipped."""
     has_added = False
-    for clip in running.units(stages, videos, partial(_grouped, running)):
-        has_added |= clip.entry is not None
-        if clip.reason:
-            say(f"{clip.source}: {clip.reason}")
+    for outcome in running.units(stages, videos, partial(_group_sampled_videos, running)):
+        if outcome.entry is not None:
+            has_added = True
+        if outcome.reason:
+            say(f"{outcome.source}: {outcome.reason}")
     return has_added
 
 
-def _grouped(running: JobRun, videos: Iterable[Input | Outcome]) -> Iterable[Input | VideoGroup | Outcome]:
+def _group_sampled_videos(
+    running: JobRun, videos: Iterable[Input | Outcome]
+) -> Iterable[Input | VideoGroup | Outcome]:
     """Gathers the videos into groups if they give single frames, of which one video may have too few for a task."""
     config: PrepareConfig = running.job.config
     if config.decode.spread_frames is None:
         return videos
-    place = config.placement.estimate_flow
-    if place.num_gpus or not running.executor.on_ray:
+    placement = config.placement.estimate_flow
+    if placement.num_gpus or not running.executor.on_ray:
         return in_groups(videos, config.decode)
-    return in_groups(videos, config.decode, place.num_actors or max(1, int(num_cpus_at(config.placement))))
+    num_cpu_workers = placement.num_actors or max(1, int(num_cpus_at(config.placement)))
+    return in_groups(videos, config.decode, num_cpu_workers)
 
 
 def _has_budget_left(job: Job[PrepareConfig], videos: JobInputs) -> bool:
+    """Returns whether the job has a frame budget that allows some video more clips."""
     return job.config.max_frames is not None and bool(videos.clips_allowed(videos.manifest()))

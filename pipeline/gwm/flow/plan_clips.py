@@ -1,8 +1,11 @@
-"""Splits videos into clips, the units of work: selected frames, plus the neighbours that their flow needs."""
+"""Splits videos into clips, the units of work: selected frames, plus the neighbours that their flow needs.
+
+A frame's *number* counts all frames of its video, and its *position* only those that the options of `decode` select.
+"""
 
 from collections.abc import Iterator, Sequence
 from functools import partial
-from itertools import islice, repeat
+from itertools import chain, islice
 from typing import Any
 
 from gwm.common.console import counted
@@ -30,6 +33,7 @@ from gwm.engine.stage import Stage
 from gwm.flow.bundles import Planned, VideoGroup, in_bundles
 from gwm.flow.keyframes import Gops
 from gwm.formats.dataset import unit_id
+from gwm.formats.manifest import ShardEntry
 from gwm.inputs.files import with_size
 from gwm.inputs.kinds import Source
 from gwm.media.ffmpeg.index import VideoIndex
@@ -57,70 +61,86 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
     resources = WAITS_FOR_STORAGE
 
     def __init__(self, job: Job[PrepareConfig]) -> None:
-        self._config, self._output, self._fingerprint = job.config, job.output, job.unit_fingerprint
+        self._config = job.config
+        self._output = job.output
+        self._fingerprint = job.unit_fingerprint
         self._roi = RegionsOfInterest.of(job.output)
 
     def __call__(self, unit: Input | VideoGroup | Ended | Bundle) -> Iterator[Any]:
         """Plans an input; or each video of a group, whose clips it yields in bundles."""
         if isinstance(unit, VideoGroup):
-            return in_bundles(self._of_group(unit), unit.bundle_frames)
+            return in_bundles(self._plan_group(unit), unit.bundle_frames)
         return super().__call__(unit)
 
-    def _of_group(self, group: VideoGroup) -> Iterator[Planned]:
-        for each in group.inputs:
-            for made in self(each):
-                yield from made if isinstance(made, list) else [made]
+    def _plan_group(self, group: VideoGroup) -> Iterator[Planned]:
+        """Plans each video of a group, and yields the units one by one."""
+        for video in group.inputs:
+            for planned in self(video):
+                if isinstance(planned, list):
+                    yield from planned
+                else:
+                    yield planned
 
     def work(self, unit: Input) -> Iterator[UnitGroup[Clip]]:
         """Yields the clips of a video, or of an archive's videos, in groups of consecutive clips."""
         source = with_size(unit.sources[0])
-        whole = whole_unit(self._unit(source, "video"), source)
-        if source.kind != "archive":
-            plans = [attempted(self.name(), whole, partial(self._plan, source))]
+        whole = whole_unit(self._unit_id(source, "video"), source)
+        if source.kind == "archive":
+            plans = self._plan_archive(source, whole, unit.begun)
         else:
-            frames = frames_as_begun(unit.begun, self._config.frames)
-            contents, plans = opened(self.name(), whole, source, self._config.decode, frames=frames)
-            for member in contents.members:
-                if member.kind != "image":
-                    video = Unit(unit=self._unit(member, "video"), source=member.name)
-                    plans.append(attempted(self.name(), video, partial(self._plan, member)))
+            plans = [attempted(self.name(), whole, partial(self._plan_video, source))]
         num_removed = remove_outdated(self._output, unit, plans)
+        # Removed clips give their share of the budget back.
         max_units = None if unit.max_units is None else unit.max_units + num_removed
         is_sampled = self._config.decode.spread_frames is not None
         return in_runs(self.name(), whole, plans, unit.settled, max_units, is_ordered=is_sampled)
 
-    def _unit(self, source: Source, *part: str | int) -> str:
+    def _unit_id(self, source: Source, *part: str | int) -> str:
+        """Returns the id of a part of a video, which depends on the file's name and size, and the job's options."""
         return unit_id(source.name, source.size_bytes or 0, self._fingerprint, *part)
 
-    def _plan(self, source: Source) -> Plan[Clip]:
+    def _plan_archive(self, archive: Source, whole: Unit, begun: Sequence[ShardEntry]) -> list[Plan[Clip]]:
+        """Returns a plan for each video in an archive, after that of a failure if the archive is damaged."""
+        frames = frames_as_begun(begun, self._config.frames)
+        contents, plans = opened(self.name(), whole, archive, self._config.decode, frames=frames)
+        for member in contents.members:
+            if member.kind != "image":
+                video = Unit(unit=self._unit_id(member, "video"), source=member.name)
+                plans.append(attempted(self.name(), video, partial(self._plan_video, member)))
+        return plans
+
+    def _plan_video(self, source: Source) -> Plan[Clip]:
+        """Indexes a video; returns all its clips, a failure if frames are missing, and each frame's keyframe."""
         decode = self._config.decode
 
-        def units(index: VideoIndex) -> Iterator[str]:
+        def clip_ids(index: VideoIndex) -> Iterator[str]:
             spans = clip_spans(len(index.selected(decode)), decode.clip_frames)
-            return (self._unit(source, *span, *revision(index)) for span in spans)
+            return (self._unit_id(source, *span, *revision(index)) for span in spans)
 
-        index = index_as_begun(source, decode, self._output, units)
+        index = index_as_begun(source, decode, self._output, clip_ids)
         clips = list(self._clips(source, index))
         clips[0].notes = [*index.notes, *self._roi.check_video(source.name, index, self._output)]
-        end = Unit(unit=self._unit(source, "end", *revision(index)), source=source.name)
+        end = Unit(unit=self._unit_id(source, "end", *revision(index)), source=source.name)
         return clips, missing_end(self.name(), end, index), keyframes_before(index)
 
     def _clips(self, source: Source, index: VideoIndex) -> Iterator[Clip]:
         """Yields a video's clips. Raises UnitError if it has no pair of frames to estimate flow for."""
-        decode, gaps = self._config.decode, self._config.estimate_flow.gaps
-        kept = index.selected(decode)
-        if len(kept) <= min(abs(gap) for gap in gaps):
-            count = counted(len(kept), "frame")
+        decode = self._config.decode
+        gaps = self._config.estimate_flow.gaps
+        selected = index.selected(decode)
+        if len(selected) <= min(abs(gap) for gap in gaps):
+            count = counted(len(selected), "frame")
             raise UnitError(
                 f"{source.name} has {count} to use, so there is no pair of frames to estimate flow for"
             )
         height_px, width_px = _decoded_size(source, index, decode)
         files = all_frames(source, index)
 
-        def fields(positions: Sequence[int], *name: str | int) -> dict[str, Any]:
-            numbers = kept[positions]
+        def fields(positions: Sequence[int], *id_parts: str | int) -> dict[str, Any]:
+            """Returns what both kinds of clip record of the frames to decode."""
+            numbers = selected[positions]
             return {
-                "unit": self._unit(source, *name, *revision(index)),
+                "unit": self._unit_id(source, *id_parts, *revision(index)),
                 "is_revised": index.is_revised,
                 "source": source.name,
                 "frame_index": numbers.tolist(),
@@ -133,41 +153,61 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
             }
 
         if decode.spread_frames is not None:
-            for number, (own, background) in enumerate(islice(self._samples(index, kept), decode.max_clips)):
-                around = (at for each in own for at in context_of(each, len(kept), gaps))
-                listed = sorted({*around, *background})
-                sample: dict[str, Any] = {
-                    "positions": listed,
-                    "sampled": own,
-                    "background_positions": background,
-                }
-                yield SampledClip(start=0, stop=0, owned=0, **sample, **fields(listed, "sampled", number))
+            samples = islice(self._samples(index, selected), decode.max_clips)
+            for number, (sampled, background) in enumerate(samples):
+                positions = _positions_to_decode(sampled, background, len(selected), gaps)
+                yield SampledClip(
+                    start=0,
+                    stop=0,
+                    owned=0,
+                    positions=positions,
+                    sampled=sampled,
+                    background_positions=background,
+                    **fields(positions, "sampled", number),
+                )
             return
-        spans = clip_spans(len(kept), decode.clip_frames)
+        spans = clip_spans(len(selected), decode.clip_frames)
         for number in anchor_positions(len(spans), decode.max_clips or len(spans)):
             start, stop = spans[number]
-            first, last = decoded_span(start, stop, len(kept), gaps)
-            yield Clip(
-                start=start, stop=stop, owned=start - first, **fields([*range(first, last)], start, stop)
-            )
+            decoded_start, decoded_stop = decoded_span(start, stop, len(selected), gaps)
+            positions = list(range(decoded_start, decoded_stop))
+            yield Clip(start=start, stop=stop, owned=start - decoded_start, **fields(positions, start, stop))
 
-    def _samples(self, index: VideoIndex, kept: Numbers) -> Iterator[tuple[list[int], list[int]]]:
-        """Yields, for each clip of single frames, their positions and those of its background frames."""
-        decode, gaps = self._config.decode, self._config.estimate_flow.gaps
-        clips = (own for some in passes(len(kept), decode) for own in spread(some))
-        record = self._output.record
-        num_pixels = int(kept[-1] - kept[0] + 1) * index.height_px * index.width_px
-        if not record.settings.samples_keyframes or num_pixels <= record.settings.even_sampling_px:
-            return zip(clips, repeat(anchor_positions(len(kept), BACKGROUND_FRAMES)))
-        gops = Gops(keyframes_before(index)[kept])
-        moved = gops.sampled(clips, decode.spread_frames or 1, lead=max(NEARBY_FRAMES, -min(gaps)))
-        return ((own, gops.background(BACKGROUND_FRAMES, len(own))) for own in moved)
+    def _samples(self, index: VideoIndex, selected: Numbers) -> Iterator[tuple[list[int], list[int]]]:
+        """Yields, for each clip of single frames, their positions and those of its background frames.
+
+        They are spread evenly if the video is cheap to decode, and otherwise lie near its keyframes.
+        """
+        decode = self._config.decode
+        settings = self._output.record.settings
+        clips = chain.from_iterable(spread(clips_of_pass) for clips_of_pass in passes(len(selected), decode))
+        num_pixels = int(selected[-1] - selected[0] + 1) * index.height_px * index.width_px
+        if not settings.samples_keyframes or num_pixels <= settings.even_sampling_px:
+            background = anchor_positions(len(selected), BACKGROUND_FRAMES)
+            return ((sampled, background) for sampled in clips)
+        gops = Gops(keyframes_before(index)[selected])
+        # A sampled frame needs so many earlier ones, which should not lie before its keyframe.
+        lead = max(NEARBY_FRAMES, -min(self._config.estimate_flow.gaps))
+        moved_clips = gops.sampled(clips, decode.spread_frames or 1, lead=lead)
+        return ((sampled, gops.background(BACKGROUND_FRAMES, len(sampled))) for sampled in moved_clips)
+
+
+def _positions_to_decode(
+    sampled: Sequence[int], background: Sequence[int], num_frames: int, gaps: Sequence[int]
+) -> list[int]:
+    """Returns the sorted positions of a clip's sampled frames, their contexts and its background frames."""
+    positions = set(background)
+    for position in sampled:
+        positions.update(context_of(position, num_frames, gaps))
+    return sorted(positions)
 
 
 def context_of(position: int, num_frames: int, gaps: Sequence[int]) -> list[int]:
     """Returns the positions to decode for one sampled frame: its flow targets, and a nearby frame on each side."""
-    nearby = (min(num_frames - 1, max(0, position + offset)) for offset in (-NEARBY_FRAMES, NEARBY_FRAMES))
-    return sorted({*range(*decoded_span(position, position + 1, num_frames, gaps)), *nearby})
+    start, stop = decoded_span(position, position + 1, num_frames, gaps)
+    before = max(0, position - NEARBY_FRAMES)
+    after = min(num_frames - 1, position + NEARBY_FRAMES)
+    return sorted({before, *range(start, stop), after})
 
 
 def decoded_span(start: int, stop: int, num_frames: int, gaps: Sequence[int]) -> tuple[int, int]:
@@ -176,6 +216,7 @@ def decoded_span(start: int, stop: int, num_frames: int, gaps: Sequence[int]) ->
 
 
 def _decoded_size(source: Source, index: VideoIndex, config: DecodeConfig) -> tuple[int, int]:
+    """Returns the size at which a video's flow is estimated. Raises UnitError if it or the original is too large."""
     check_size(source, index.height_px, index.width_px, config)
     size = (config.height_px, config.width_px, config.short_side_px)
     height_px, width_px = fitted_size(index.height_px, index.width_px, *size)

@@ -12,6 +12,7 @@ from gwm.formats.flow_record import (
     BACKGROUND,
     CONTEXT_TYPE,
     NEARBY,
+    ContextFrame,
     flow_array,
     flow_parquet_options,
     flow_schema,
@@ -32,25 +33,27 @@ class WriteFlowShard(LastStage[Clip]):
 
     def work(self, unit: Clip) -> Iterator[Outcome]:
         """Writes the shard of a clip whose flow has been computed, and yields its outcome."""
-        entry = self.output.write_shard(
-            unit.unit, flow_shard(unit, self._config), **flow_parquet_options(self._config.gaps)
-        )
-        num_pairs = 0 if unit.flow is None else sum(int(each.sum()) for each in unit.flow.exists.values())
+        parquet_options = flow_parquet_options(self._config.gaps)
+        entry = self.output.write_shard(unit.unit, flow_shard(unit, self._config), **parquet_options)
+        num_pairs = 0
+        if unit.flow is not None:
+            num_pairs = sum(int(has_flow.sum()) for has_flow in unit.flow.exists.values())
         yield Outcome.of(unit, "done", entry, num_pairs=num_pairs)
 
 
 def flow_shard(clip: Clip, config: EstimateFlowConfig) -> pa.Table:
     """Builds the shard's table (see `formats/flow_record.py`) from a clip whose flow has been computed."""
-    flow, frames = clip.flow, clip.frames
+    flow = clip.flow
+    frames = clip.frames
     if flow is None or frames is None:
         raise ValueError("a clip must have its flow first")
-    made_by = {"source": clip.source, **_made_by(flow, config)}
-    schema = flow_schema(config.gaps, flow.height_px, flow.width_px, made_by)
+    provenance = {"source": clip.source, **_provenance(flow, config)}
+    schema = flow_schema(config.gaps, flow.height_px, flow.width_px, provenance)
     schema = schema.with_metadata(
         {**schema.metadata, **shard_metadata(clip.keys, clip.video_units, clip.versions)}
     )
-    pictures = (frame.transpose(1, 2, 0) for frame in frames)
-    images = [encode_image(resize_image(picture, flow.height_px, flow.width_px)) for picture in pictures]
+    resized = (resize_image(frame.transpose(1, 2, 0), flow.height_px, flow.width_px) for frame in frames)
+    images = [encode_image(frame) for frame in resized]
     sizes = (flow.height_px, flow.width_px, clip.source_height_px, clip.source_width_px)
     columns = [
         pa.array([clip.source] * len(frames), pa.string()),
@@ -64,13 +67,15 @@ def flow_shard(clip: Clip, config: EstimateFlowConfig) -> pa.Table:
     ]
     table = pa.Table.from_arrays(columns, schema=schema)
     if isinstance(clip, SampledClip):
-        background = [clip.background, *[()] * (len(frames) - 1)]
-        for name, rows in ((NEARBY, clip.nearby), (BACKGROUND, background)):
-            table = table.append_column(name, pa.array([[*row] for row in rows], CONTEXT_TYPE))
+        nearby = [list(row) for row in clip.nearby]
+        table = table.append_column(NEARBY, pa.array(nearby, CONTEXT_TYPE))
+        background: list[list[ContextFrame]] = [[] for _ in frames]
+        background[0] = list(clip.background)  # the first row holds them for the whole clip
+        table = table.append_column(BACKGROUND, pa.array(background, CONTEXT_TYPE))
     return table
 
 
-def _made_by(flow: ClipFlow, config: EstimateFlowConfig) -> dict[str, str | int]:
+def _provenance(flow: ClipFlow, config: EstimateFlowConfig) -> dict[str, str | int]:
     """Returns the flow's provenance for the shard's metadata: the estimator's settings, or that it came from files."""
     if config.files is not None:
         return {"estimator": "files"}
