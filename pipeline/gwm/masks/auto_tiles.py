@@ -92,7 +92,8 @@ def _best_on_sample(config: SegmentConfig, model: Model) -> TileChoice:
         return TileChoice(
             model.default_tiles, "the first inputs have no readable image for which tiles are used"
         )
-    typical_size_px = sorted((image.size_px for image in sample), key=max)[len(sample) // 2]
+    by_longer_side = sorted((image.size_px for image in sample), key=max)
+    typical_size_px = by_longer_side[len(sample) // 2]
     shrinkage = max(typical_size_px) / max(model.inputs.for_image(*typical_size_px))
     without_refinement = RefineConfig(method="none", remove_bars=config.refine.remove_bars)
     on_driver = replace(config, precision="auto", batch_size=None, refine=without_refinement, flow=None)
@@ -108,17 +109,23 @@ def _best_on_sample(config: SegmentConfig, model: Model) -> TileChoice:
 
 
 def _find_objects(predictor: "Predictor", sample: Sequence[SampleImage], input_side_px: float) -> Trial:
-    """Returns the objects of the default confidence in the regions of interest of a sample."""
+    """Finds the objects in a sample's regions of interest; returns their sizes and the sum of their confidences.
+
+    Only objects of the default confidence count. Sizes are in pixels of the network's input.
+    """
     from gwm_model.detector.interface import DecodingRequest  # it imports torch
 
     sizes = []
     total_confidence = 0.0
     for image, size_px, watched in sample:
         (output,) = predictor.predict([predictor.downscaler(as_pixels(image))])
+        if not output.raw_objects:
+            continue
         request = DecodingRequest(size_px=size_px, within=watched)
-        for found in output.raw_objects.decode(request) if output.raw_objects else ():
-            sizes.append(size(np.array(found.box)) * input_side_px / math.prod(size_px) ** 0.5)
-            total_confidence += found.confidence
+        image_side_px = math.prod(size_px) ** 0.5
+        for instance in output.raw_objects.decode(request):
+            sizes.append(size(np.array(instance.box)) * input_side_px / image_side_px)
+            total_confidence += instance.confidence
     return Trial(np.array(sizes), total_confidence)
 
 
@@ -126,20 +133,25 @@ def _sample(config: SegmentConfig, downscaler: Downscaler) -> Iterator[SampleIma
     """Yields a few images and frames of the first inputs. All parts of a job pick the same."""
     limits = config.decode
     regions = RegionsOfInterest.given(limits)
-    listed = islice(
-        find_images(config.images, frames=config.frames, archives=True, limits=limits), NUM_LISTED
-    )
-    first_inputs = islice(unpacked(listed, limits, NUM_LISTED, frames=config.frames), NUM_LISTED)
-    sources = [source for source in first_inputs if source.kind == "image" or config.allows_head_on_frames]
+    sources = _first_tiled_inputs(config)
     for index in anchor_positions(len(sources), NUM_SAMPLED):
         source = sources[index]
         with suppress(UnitError):  # the masks job reports it
             if source.kind == "image":
                 loaded = load_stills(FrameList(kind="files", urls=(source.url,)), limits, downscaler)
             else:
-                loaded = _load_some_frames(source, math.ceil(NUM_SAMPLED / len(sources)), limits, downscaler)
+                num_frames = math.ceil(NUM_SAMPLED / len(sources))
+                loaded = _load_some_frames(source, num_frames, limits, downscaler)
             for image, size_px in zip(loaded.pictures, loaded.readable(loaded.sizes_px), strict=True):
                 yield SampleImage(image, size_px, regions.watched(source.name, size_px))
+
+
+def _first_tiled_inputs(config: SegmentConfig) -> list[Source]:
+    """Returns those of the first inputs, also within archives, for which the job would use tiles."""
+    files = find_images(config.images, frames=config.frames, archives=True, limits=config.decode)
+    sources = unpacked(islice(files, NUM_LISTED), config.decode, NUM_LISTED, frames=config.frames)
+    first_sources = islice(sources, NUM_LISTED)
+    return [source for source in first_sources if source.kind == "image" or config.allows_head_on_frames]
 
 
 def _load_some_frames(

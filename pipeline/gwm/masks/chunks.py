@@ -36,6 +36,7 @@ class FrameSpec:
 
     input_px: tuple[int, int]
     needs_anchors: bool = False
+    """Whether the model chooses its foreground regions from anchor frames, which are samples of each shot."""
     needs_pictures: bool = False
     """Whether postprocessing reads the downscaled frames."""
     decoding_share: float = 0.0
@@ -210,16 +211,19 @@ Network = Callable[[LoadedChunk], PredictedChunk]
 
 def watched_regions(chunk: Chunk, loaded: LoadedImages, roi: RegionsOfInterest) -> list[Mask | None]:
     """Returns the region of interest of each readable image; None where that is the whole image."""
-    names = loaded.readable([*chunk.names] * (len(loaded.errors) if chunk.is_video else 1))
-    return [*map(roi.watched, names, loaded.readable(loaded.sizes_px))]
+    names = list(chunk.names)
+    if chunk.is_video:
+        names *= len(loaded.errors)  # every frame has the video's name
+    return list(map(roi.watched, loaded.readable(names), loaded.readable(loaded.sizes_px)))
 
 
 def rows_of(chunk: Chunk, loaded: LoadedImages, columns: Iterable[Mapping[str, Any]]) -> list[MaskRow]:
     """Returns one Parquet row per image of a chunk: `columns` for a readable image, and the error for any other."""
-    readable, rows = iter(columns), []
+    remaining_columns = iter(columns)
+    rows = []
     for number, error in enumerate(loaded.errors):
-        source = chunk.names[0 if chunk.is_video else number]
+        source = chunk.names[0] if chunk.is_video else chunk.names[number]
         frame_index = int(chunk.frame_index[number]) if isinstance(chunk, VideoChunk) else None
-        values: Mapping[str, Any] = {"error": error} if error else next(readable)
+        values: Mapping[str, Any] = {"error": error} if error else next(remaining_columns)
         rows.append(MaskRow(source=source, frame_index=frame_index, **values))
     return rows

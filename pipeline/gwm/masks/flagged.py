@@ -10,6 +10,9 @@ from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import ShardEntry
 from gwm.io import storage
 
+FILE_NAME = re.compile(r"(?P<unit>[\w-]+)\.(?P<count>\d+)\.json$")
+"""A shard's file has the number of its flagged images in its name, so that a listing suffices to count them."""
+
 
 class Flag(NamedTuple):
     """A reason to doubt an image's objects."""
@@ -43,10 +46,18 @@ def flagged_summary(output: Dataset, entries: Sequence[ShardEntry]) -> dict[str,
     summary = {}
     for flag in (AT_OBJECT_LIMIT, UNFAMILIAR):
         folder = storage.join(output.url, flag.folder)
-        counts = dict(
-            re.findall(r"([\w-]+)\.(\d+)\.json$", "\n".join(storage.list_folder(folder)), re.MULTILINE)
-        )
-        if counts and (total := sum(int(counts.get(entry.unit, 0)) for entry in entries)):
-            say(f"gwm: {flag.warning.format(images=counted(total, 'image'), folder=folder)}")
+        counts = _counts_by_unit(folder)
+        if not counts:
+            continue
+        total = sum(counts.get(entry.unit, 0) for entry in entries)
+        if total:
+            warning = flag.warning.format(images=counted(total, "image"), folder=folder)
+            say(f"gwm: {warning}")
             summary[flag.summary_key] = total
     return summary
+
+
+def _counts_by_unit(folder: str) -> dict[str, int]:
+    """Returns the number of flagged images of each unit that has a file in a flag's folder."""
+    matches = (FILE_NAME.search(url) for url in storage.list_folder(folder))
+    return {match["unit"]: int(match["count"]) for match in matches if match}

@@ -39,8 +39,10 @@ class FileWriter:
                     taken.add(urls[row.source])
                     write_png(row.source, png, self.output.url, naming, folder=self.folder, is_free=is_free)
 
+        # Images whose files could get the same name go to one thread.
+        groups = namesakes(images, lambda row_and_url: row_and_url[0].source)
         with ThreadPoolExecutor(num_threads) as threads:
-            list(threads.map(write_in_order, namesakes(images, lambda each: each[0].source)))
+            list(threads.map(write_in_order, groups))
 
 
 def write_image_files(
@@ -56,7 +58,8 @@ class WriteLostFiles(Stage[LostFiles, str]):
     """The stage that restores missing per-image files, such as PNG masks, from masks already stored in Parquet."""
 
     def __init__(self, job: Job[SegmentConfig], writers: Sequence[FileWriter]) -> None:
-        self._job, self._writers = job, writers
+        self._job = job
+        self._writers = writers
 
     @cached_property
     def _inputs(self) -> Inputs:

@@ -13,7 +13,7 @@ from gwm.common.torch_setup import set_up_torch
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.resources import torch_device
-from gwm.formats.masks import encode_mask, frame_path, instance_columns, mask_columns
+from gwm.formats.masks import MaskRow, encode_mask, frame_path, instance_columns, mask_columns
 from gwm.formats.model import Model, open_predictor, read_cached_logits
 from gwm.formats.objects import without_ids
 from gwm.io import storage
@@ -43,7 +43,7 @@ from gwm_model.inference.video_decision import VideoDecision
 from gwm_model.networks.precision import precision_on
 from gwm_model.postprocessing.matting import soft_edges
 
-PASSES = 2.3
+PASSES_PER_IMAGE = 2.3
 """Estimated cost of one image in forward passes, for progress: the image, its crop, and postprocessing."""
 TILES_AT_ONCE = 512
 """Images with about so many tiles in all are decoded together, and share batches."""
@@ -53,7 +53,9 @@ OPACITIES = 16
 
 def predictor_of(job: Job[SegmentConfig], device: str, num_threads: int) -> Predictor:
     """Loads the job's model onto a worker's device."""
-    config, model, output = job.config, job.model, job.output
+    config = job.config
+    model = job.model
+    output = job.output
     if model is None:
         raise ValueError("segmenting needs a model")
     set_up_torch(num_threads, device)
@@ -62,13 +64,14 @@ def predictor_of(job: Job[SegmentConfig], device: str, num_threads: int) -> Pred
     predictor = open_predictor(config, model, device).with_options(
         with_instances=config.write_objects, stills_as_frames=output.record.settings.prepares_stills_as_frames
     )
-    if model.url == storage.join(output.url, "model") and tuple(config.input_scales) == (1.0,):
+    is_trained_here = model.url == storage.join(output.url, "model")
+    if is_trained_here and tuple(config.input_scales) == (1.0,):
         predictor = predictor.with_options(cached_logits=read_cached_logits(model.url))
     return predictor
 
 
 def video_predictor_of(job: Job[SegmentConfig], device: str, num_threads: int) -> VideoPredictor:
-    """Calls `predictor_of` for a job whose model has a video mode."""
+    """Loads the job's model, which must have a video mode, onto a worker's device."""
     return cast("VideoPredictor", predictor_of(job, device, num_threads))
 
 
@@ -78,22 +81,30 @@ class ModelNetwork:
     def __init__(
         self, job: Job[SegmentConfig], device: str, num_threads: int, notes: Sequence[str] = ()
     ) -> None:
-        self._config, self._notes, self._roi = job.config, notes, RegionsOfInterest.of(job.output)
-        self._predictor = replace(predictor_of(job, device, num_threads), progress=self._count)
+        self._config = job.config
+        self._notes = notes
+        self._roi = RegionsOfInterest.of(job.output)
+        self._predictor = replace(predictor_of(job, device, num_threads), progress=self._show_progress)
         self._describes_objects = (
             job.config.write_objects and cast("Model", job.model).capabilities.describes_objects
         )
-        self._num_images = self._num_passes = self._num_tiles = 0
-        self._decided: tuple[tuple[str, int], dict[int, VideoDecision]] = ("", 0), {}
+        self._num_passes = 0
+        self._expected_passes = 0.0
+        """The forward passes that the current chunk will take, of which `_num_passes` are done."""
+        self._window: tuple[str, int] | None = None
+        """The video and the first frame's position of the latest window: chunks that were decoded together."""
+        self._decision_by_shot: dict[int, VideoDecision] = {}
         """Caches the foreground decision of each shot in the latest video window, for the window's other chunks."""
 
     def __call__(self, unit: LoadedChunk) -> PredictedChunk:
         """Runs inference on a chunk of decoded images; returns the outputs, and any pixels that are still needed."""
-        chunk, loaded, config = unit.chunk, unit.loaded, self._config
+        chunk = unit.chunk
+        loaded = unit.loaded
         chunk.notes = [*chunk.notes, *self._notes]
-        self._num_images, self._num_passes = len(loaded.errors), 0
-        self._num_tiles = self._predictor.tiles**2 - 1 if chunk.as_stills else 0
-        regions = as_regions(self._predict(chunk, loaded), with_masks=config.write_segments)
+        extra_tiles = self._predictor.tiles**2 - 1 if chunk.as_stills else 0
+        self._expected_passes = (PASSES_PER_IMAGE + extra_tiles) * len(loaded.errors)
+        self._num_passes = 0
+        regions = as_regions(self._predict(chunk, loaded), with_masks=self._config.write_segments)
         pictures = loaded.pictures if self._needs_pictures(chunk, loaded, regions) else []
         kept = LoadedImages(
             sizes_px=loaded.sizes_px, errors=loaded.errors, pictures=pictures, for_alpha=loaded.for_alpha
@@ -111,50 +122,55 @@ class ModelNetwork:
             or any(raw_objects is not None for raw_objects in regions.raw_objects)
         )
 
-    def _count(self, num_passes: int) -> None:
+    def _show_progress(self, num_passes: int) -> None:
         """Adds `num_passes` forward passes to the progress shown for this chunk, which may take a minute on CPUs."""
         self._num_passes += num_passes
-        Progress.within_unit(self._num_passes / ((PASSES + self._num_tiles) * self._num_images))
+        Progress.within_unit(self._num_passes / self._expected_passes)
 
     def _predict(self, chunk: Chunk, loaded: LoadedImages) -> Sequence[ModelOutput]:
-        images, watched = loaded.decoded or loaded.pictures, watched_regions(chunk, loaded, self._roi)
+        """Runs the model on a chunk's readable images: as still images, or shot by shot in its video mode."""
+        images = loaded.decoded or loaded.pictures
+        watched = watched_regions(chunk, loaded, self._roi)
         if not isinstance(chunk, VideoChunk) or chunk.as_stills:
             return predict_stills(self._predictor, images, watched)
         predictor = cast("VideoPredictor", self._predictor)  # any other gets frames as still images
         outputs: list[NetworkOutput] = []
-        for own, decision in self._decisions(predictor, chunk, loaded):
-            flow = loaded.flow and loaded.flow.pick(own)
+        for shot, decision in self._shot_decisions(predictor, chunk, loaded):
+            flow = loaded.flow.pick(shot) if loaded.flow else None
             outputs += predictor.predict(
-                images[own], loaded.frames[own], decision=decision, flow=flow, within=watched[own]
+                images[shot], loaded.frames[shot], decision=decision, flow=flow, within=watched[shot]
             )
         return outputs
 
-    def _decisions(
+    def _shot_decisions(
         self, predictor: VideoPredictor, chunk: VideoChunk, loaded: LoadedImages
     ) -> Iterator[tuple[slice, VideoDecision]]:
         """Yields the slice of each shot in a chunk of video frames, with the choice of its foreground regions."""
         if loaded.frames and not predictor.needs_anchors:
             yield slice(None), VideoDecision.second_region(predictor.device)
             return
-        if self._decided[0] != (window := (chunk.video, chunk.window_start)):
-            self._decided = window, {}
-        decisions, stop = self._decided[1], 0
+        window = chunk.video, chunk.window_start
+        if window != self._window:
+            self._window = window
+            self._decision_by_shot = {}
+        start = 0
         for shot, frames in groupby(loaded.shots):
-            if shot not in decisions and loaded.anchors is not None:
+            if shot not in self._decision_by_shot and loaded.anchors is not None:
                 anchors = loaded.anchors[np.equal(loaded.anchor_shots, shot)]
-                decisions[shot] = predictor.decide_by_anchors(torch.from_numpy(anchors))
-            start, stop = stop, stop + len([*frames])
-            yield slice(start, stop), decisions[shot]
+                self._decision_by_shot[shot] = predictor.decide_by_anchors(torch.from_numpy(anchors))
+            stop = start + len(list(frames))
+            yield slice(start, stop), self._decision_by_shot[shot]
+            start = stop
 
 
 def predict_stills(
     predictor: Predictor, images: Sequence[Downscaled], watched: Sequence[Mask | None]
 ) -> list[ModelOutput]:
     """Runs a model on a chunk's still images. With tiles, only some of them are decompressed at a time."""
-    at_once = TILES_AT_ONCE // predictor.tiles**2 if predictor.tiles > 1 else max(1, len(images))
+    group_size = TILES_AT_ONCE // predictor.tiles**2 if predictor.tiles > 1 else max(1, len(images))
     outputs: list[ModelOutput] = []
-    for start in range(0, len(images), at_once):
-        group = slice(start, start + at_once)
+    for start in range(0, len(images), group_size):
+        group = slice(start, start + group_size)
         outputs += predictor.predict([*map(as_pixels, images[group])], within=watched[group])
     return outputs
 
@@ -163,33 +179,34 @@ def as_regions(outputs: Sequence[ModelOutput], *, with_masks: bool = False) -> R
     """Converts network outputs to NumPy arrays, which can be sent to a worker on another machine."""
     foregrounds = [output for output in outputs if isinstance(output, NetworkOutput)]
     return Regions(
-        masks=[each.regions.numpy() for each in foregrounds if with_masks],
-        object_probability=[each.probability.numpy() for each in foregrounds],
-        object_scores=[float(each.object_score) for each in foregrounds if each.object_score is not None],
-        raw_objects=[each.raw_objects for each in foregrounds],
-        is_refined=all(each.is_refined for each in foregrounds),
+        masks=[output.regions.numpy() for output in foregrounds] if with_masks else [],
+        object_probability=[output.probability.numpy() for output in foregrounds],
+        object_scores=[
+            float(output.object_score) for output in foregrounds if output.object_score is not None
+        ],
+        raw_objects=[output.raw_objects for output in foregrounds],
+        is_refined=all(output.is_refined for output in foregrounds),
         detections=[output for output in outputs if isinstance(output, DetectorOutput)],
     )
 
 
-def _foregrounds(
+def _network_outputs(
     predicted: PredictedChunk, config: SegmentConfig, *, is_refined: bool
 ) -> list[NetworkOutput]:
-    """Undoes `as_regions` for a model that predicts a foreground, and applies `min_object_score`."""
+    """Converts a chunk's NumPy arrays back to network outputs. Those below `min_object_score` are emptied."""
     regions = predicted.regions
-    probabilities = [*map(torch.from_numpy, regions.object_probability)]
-    # Unless the regions are to be written, only the foreground is sent, and it stands in for them.
-    masks = [*map(torch.from_numpy, regions.masks)] or [probability[None] for probability in probabilities]
-    outputs = [
-        NetworkOutput(of_image, None, probability, is_refined=is_refined)
-        for of_image, probability in zip(masks, probabilities, strict=True)
-    ]
-    for place, raw_objects in enumerate(regions.raw_objects if predicted.chunk.as_stills else ()):
-        outputs[place] = replace(outputs[place], raw_objects=raw_objects, tiles=int(config.tiles or 1))
-    for place, score in enumerate(regions.object_scores):
-        outputs[place] = replace(outputs[place], object_score=torch.tensor(score))
+    outputs = []
+    for index, probability in enumerate(map(torch.from_numpy, regions.object_probability)):
+        # Unless the regions are to be written, only the foreground is sent, and it stands in for them.
+        masks = torch.from_numpy(regions.masks[index]) if len(regions.masks) else probability[None]
+        outputs.append(NetworkOutput(masks, None, probability, is_refined=is_refined))
+    if predicted.chunk.as_stills:
+        for index, raw_objects in enumerate(regions.raw_objects):
+            outputs[index] = replace(outputs[index], raw_objects=raw_objects, tiles=int(config.tiles or 1))
+    for index, score in enumerate(regions.object_scores):
+        outputs[index] = replace(outputs[index], object_score=torch.tensor(score))
         if score < (config.min_object_score or 0.0):
-            outputs[place] = _emptied(outputs[place])
+            outputs[index] = _emptied(outputs[index])
     return outputs
 
 
@@ -197,9 +214,12 @@ def postprocess_chunk(
     predicted: PredictedChunk, config: SegmentConfig, roi: RegionsOfInterest, *, is_refined: bool
 ) -> MaskedChunk:
     """Turns a chunk's outputs into masks; `is_refined` says that its probabilities follow the images' edges already."""
-    chunk, loaded, detections = predicted.chunk, predicted.loaded, predicted.regions.detections
-    outputs: Sequence[ModelOutput] = detections or _foregrounds(predicted, config, is_refined=is_refined)
-    sizes_px, watched = loaded.readable(loaded.sizes_px), watched_regions(chunk, loaded, roi)
+    chunk = predicted.chunk
+    loaded = predicted.loaded
+    detections = predicted.regions.detections
+    outputs: Sequence[ModelOutput] = detections or _network_outputs(predicted, config, is_refined=is_refined)
+    sizes_px = loaded.readable(loaded.sizes_px)
+    watched = watched_regions(chunk, loaded, roi)
     columns = object_masks(
         outputs,
         sizes_px,
@@ -213,18 +233,20 @@ def postprocess_chunk(
     if chunk.is_video:  # it is tracked once all its masks exist
         columns = map(without_ids, columns)
     rows = rows_of(chunk, loaded, columns)
-    full = [frame_path(row) for row in rows if row.num_objects >= MAX_OBJECTS and row.has_confidences]
-    unfamiliar = [
-        frame_path(row)
-        for row, output in zip(loaded.readable(rows), detections, strict=False)
-        if output.is_unfamiliar
-    ]
-    files = AT_OBJECT_LIMIT.file(config.output, chunk.unit, full)
-    files |= UNFAMILIAR.file(config.output, chunk.unit, unfamiliar)
-    return MaskedChunk(chunk, rows, files)
+    return MaskedChunk(chunk, rows, _flag_files(predicted, rows, config.output))
+
+
+def _flag_files(predicted: PredictedChunk, rows: Sequence[MaskRow], output_url: str) -> dict[str, bytes]:
+    """Returns, by URL, the files that name a chunk's images with too many objects, and its unfamiliar ones."""
+    at_limit = [frame_path(row) for row in rows if row.num_objects >= MAX_OBJECTS and row.has_confidences]
+    detected = zip(predicted.loaded.readable(rows), predicted.regions.detections, strict=False)
+    unfamiliar = [frame_path(row) for row, detection in detected if detection.is_unfamiliar]
+    unit = predicted.chunk.unit
+    return AT_OBJECT_LIMIT.file(output_url, unit, at_limit) | UNFAMILIAR.file(output_url, unit, unfamiliar)
 
 
 def _emptied(output: NetworkOutput) -> NetworkOutput:
+    """Returns a network's output with neither a foreground nor separate objects."""
     raw_objects = None if output.raw_objects is None else NoObjects()
     return replace(output, probability=output.probability * 0, raw_objects=raw_objects)
 
@@ -261,21 +283,31 @@ def object_masks(
         columns = mask_columns(prediction)
         if with_appearances:
             instances = prediction.instances_or_components
-            columns |= instance_columns(
-                prediction, appearances_of(instances, as_pixels(images[index]), sizes_px[index])
-            )
+            appearances = appearances_of(instances, as_pixels(images[index]), sizes_px[index])
+            columns |= instance_columns(prediction, appearances)
         elif with_objects:
             columns |= instance_columns(prediction)
-        image = for_alpha[index] if for_alpha else image
+        if for_alpha:
+            image = for_alpha[index]
         if config.write_alpha and image is not None:
-            small = resize_map(prediction.probability, image.shape[:2]) > 0.5
-            steps = np.rint(soft_edges(image, small) * (OPACITIES - 1))
-            columns["alpha_png"] = encode_png(steps.astype(np.uint8) * (255 // (OPACITIES - 1)))
+            columns["alpha_png"] = _alpha_png(prediction.probability, image)
         if prediction.regions is not None:
-            nearest = prediction.regions.argmax(0)
-            columns["segments_rle"] = [
-                encode_mask(nearest == number) for number in range(len(prediction.regions))
-            ]
+            columns["segments_rle"] = _encode_regions(prediction.regions)
         return columns
 
-    return iter([*on_all_cores(columns_of, range(len(outputs)))])
+    all_columns = list(on_all_cores(columns_of, range(len(outputs))))
+    return iter(all_columns)
+
+
+def _alpha_png(probability: np.ndarray, image: Image) -> bytes:
+    """Returns the foreground's alpha matte at the image's size, as a PNG with OPACITIES levels of grey."""
+    mask = resize_map(probability, image.shape[:2]) > 0.5
+    top_level = OPACITIES - 1
+    levels = np.rint(soft_edges(image, mask) * top_level).astype(np.uint8)
+    return encode_png(levels * (255 // top_level))
+
+
+def _encode_regions(probabilities: np.ndarray) -> list[bytes]:
+    """Assigns each pixel to the likeliest of the regions [K, H, W]; returns each region's run-length encoded mask."""
+    likeliest = probabilities.argmax(0)
+    return [encode_mask(likeliest == region) for region in range(len(probabilities))]

@@ -50,31 +50,33 @@ def masks_job(
         config = replace(config, write_files=storage.is_local(config.output))
     if config.flow is not None:
         flow = open_flow_dataset(storage.absolute(config.flow))
-        config, contents["flow_content"] = replace(config, flow=flow.dataset.url), flow.content_digest()
+        config = replace(config, flow=flow.dataset.url)
+        contents["flow_content"] = flow.content_digest()
     if config.examples is not None:
         config = replace(config, examples=storage.absolute(config.examples))
     existing = read_record(config.output)
     config = replace(config, tiles=config.tiles or 1)
-    contents = {
-        **contents,
-        **_values_of_head(config, images, None if "direct" in contents else model, existing),
-    }
-    if "frames_as_stills" in contents:
-        config = replace(config, fast_path=bool(config.fast_path))
+    trains_per_camera = "direct" in contents
+    head_values = _head_values(config, images, None if trains_per_camera else model, existing)
+    contents = {**contents, **head_values}
+    if "frames_as_stills" in contents and config.fast_path is None:
+        config = replace(config, fast_path=False)
     refine = with_original_refinement(config.refine, existing)
     config = replace(config, refine=refinement_for(model.url, refine) if model else refine.resolved())
     config = replace(config, model=model.url if model else own_model(config))
-    job = resolve(
-        "segment", with_fast_path(config, existing), existing, contents, model=model, sources=images
-    )
+    config = with_fast_path(config, existing)
+    job = resolve("segment", config, existing, contents, model=model, sources=images)
     check_job_precision(job)
     return with_recorded_values(job, existing)
 
 
-def _values_of_head(
+def _head_values(
     config: SegmentConfig, images: JobInputs, model: Model | None, existing: DatasetRecord | None
 ) -> dict[str, Scalar]:
-    """Returns what an output records of its model's instance head: whether it sees video frames, and its classes."""
+    """Returns what an output records of its model's instance head: whether it sees video frames, and its classes.
+
+    An existing output keeps its values. Those that are false or empty are left out.
+    """
     values: dict[str, Scalar] = {}
     if existing is not None:
         values["frames_as_stills"] = existing.frames_as_stills
@@ -88,9 +90,8 @@ def _values_of_head(
         if config.write_objects and (config.allows_head_on_frames or not begins_with_video(images)):
             with model_description(model.url) as description:
                 values["class_name"] = str(description.get("class_name") or "")
-                values["class_id"] = str(
-                    description.get("class_id", "")
-                )  # as text, because 0 is a number too
+                # As text, or the class 0 would be left out.
+                values["class_id"] = str(description.get("class_id", ""))
         if config.write_objects and model.classes:
             values["model_classes"] = json.dumps(model.classes)
     return {key: value for key, value in values.items() if value}
@@ -111,16 +112,20 @@ def with_fast_path(config: SegmentConfig, existing: DatasetRecord | None) -> Seg
 
 def with_recorded_values(job: Job[SegmentConfig], existing: DatasetRecord | None) -> Job[SegmentConfig]:
     """Returns the job with the option values to record: the first run's chunk sizes, and `fast_path` only if on."""
-    sizes = {key: value for key, value in existing.values.items() if key in WORK_SIZES} if existing else {}
-    fast = {"fast_path": True} if job.config.fast_path else {}
-    return replace(job, values={**job.without("fast_path").values, **sizes, **fast})
+    values = dict(job.without("fast_path").values)
+    if existing:
+        values |= {key: value for key, value in existing.values.items() if key in WORK_SIZES}
+    if job.config.fast_path:
+        values["fast_path"] = True
+    return replace(job, values=values)
 
 
 def with_original_refinement(refine: RefineConfig, existing: DatasetRecord | None) -> RefineConfig:
     """Replaces `refine.method=auto` by the mask refinement method that the first run into this output used."""
-    method: Any = existing and existing.text("refine.method")
-    is_kept = refine.method == "auto" and method in ("photo_decoder", "guided_filter")
-    return replace(refine, method=method) if is_kept else refine
+    if existing is None or refine.method != "auto":
+        return refine
+    method: Any = existing.text("refine.method")
+    return replace(refine, method=method) if method in ("photo_decoder", "guided_filter") else refine
 
 
 def own_model(config: SegmentConfig) -> str:
@@ -150,12 +155,12 @@ def write_masks(
     waiting: dict[str, InputVideo] = {}
     for outcome in outcomes:
         waiting |= {video.source.name: video for video in outcome.waiting}
-        if _is_slow_job_of_head(running):
+        if _may_gain_from_distilling(running):
             say_once(TRY_DISTILL)
     return [*waiting.values()]
 
 
-def _is_slow_job_of_head(running: JobRun) -> bool:
+def _may_gain_from_distilling(running: JobRun) -> bool:
     """Returns whether an instance head has worked on a user's job for so long that a compact detector may pay."""
     job: Job[SegmentConfig] = running.job
     if not running.is_main or running.totals.seconds[SegmentImages.name()] < SLOW_JOB_S:
@@ -181,8 +186,13 @@ def write_lost_files(
     job: Job[SegmentConfig], images: JobInputs, writers: Sequence[FileWriter], executor: Executor
 ) -> None:
     """Writes the missing files of images that have their masks already."""
-    if writers and (lost := [*lost_files(images, job.output, [writer.folder for writer in writers])]):
-        total = sum(len(unit.names) for unit in lost)
-        with Progress("files", unit="photographs", total=total) as progress:
-            for _ in executor.run([WriteLostFiles(job, writers)], lost):
-                progress.advance()
+    if not writers:
+        return
+    folders = [writer.folder for writer in writers]
+    lost = list(lost_files(images, job.output, folders))
+    if not lost:
+        return
+    total = sum(len(unit.names) for unit in lost)
+    with Progress("files", unit="photographs", total=total) as progress:
+        for _ in executor.run([WriteLostFiles(job, writers)], lost):
+            progress.advance()

@@ -1,9 +1,13 @@
-"""Decodes the images or video frames of one unit of work (a chunk), and any sample frames of their shots."""
+"""Decodes the images or video frames of one unit of work (a chunk), and any sample frames of their shots.
+
+In the resulting `LoadedImages`, `images` are video frames at the network's input size, and `pictures` are downscaled
+copies of frames or still images. A *window* is a few consecutive chunks of a video that share their sample frames.
+"""
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
@@ -24,12 +28,14 @@ from gwm.inputs.web import Downloads, Fetched
 from gwm.masks.chunks import Chunk, FrameSpec, ImageChunk, LoadedChunk, LoadedImages, VideoChunk
 from gwm.media.frames import FrameList, channels_last
 from gwm.media.images import downscale_fetched, read_downscaled_and_resized
-from gwm.media.video import MissingFramesError, close_video
+from gwm.media.video import Frames, MissingFramesError, close_video
 from gwm_model.flow.shots import find_shots
 from gwm_model.images import Downscaled, Image, InputSize, as_pixels, downscaled_size, encode_image
 from gwm_model.stills import Downscaler
 
 UNDECODABLE = "this frame cannot be decoded"
+UNKNOWN_SIZE = (0, 0)
+"""Stands for the height and width of an unreadable image."""
 OBJECTS_AHEAD = 8
 """Number of images prefetched from a bucket while others are decoded; an S3 client has ten connections."""
 PIXELS_AT_ONCE = 2**23
@@ -43,7 +49,8 @@ class LoadChunk(Stage[Chunk, LoadedChunk]):
     resources = SHARES_A_CPU
 
     def __init__(self, job: Job[SegmentConfig]) -> None:
-        self._config, self._loader = job.config, ChunkLoader(job)
+        self._config = job.config
+        self._loader = ChunkLoader(job)
 
     def load(self, device: str, num_threads: int) -> None:  # noqa: ARG002
         """Stores the number of threads for reading still images; there is no model to load."""
@@ -58,8 +65,8 @@ class LoadChunk(Stage[Chunk, LoadedChunk]):
         with decoding_notes() as notes:
             loaded = self._loader.load(unit)
         unit.notes = [*unit.notes, *notes]
-        is_cropped = not unit.as_stills and self._config.refine.runs("crop_refinement")
-        if is_cropped and self._config.placement.segment_images.num_gpus:
+        refines_crops = not unit.as_stills and self._config.refine.runs("crop_refinement")
+        if refines_crops and self._config.placement.segment_images.num_gpus:
             # The GPU's worker would take 3 ms a frame.
             loaded = replace(loaded, decoded=[*map(as_pixels, loaded.pictures)])
         yield LoadedChunk(unit, loaded)
@@ -75,56 +82,69 @@ class ChunkLoader:
     def __init__(self, job: Job[SegmentConfig]) -> None:
         if job.model is None:
             raise ValueError("segmenting needs a model")
-        self._job, self._config, self._model = job, job.config, job.model
-        self._held: tuple[str, int] = "", 0
+        self._job = job
+        self._config = job.config
+        self._model = job.model
+        self._window: tuple[str, int] | None = None
+        """The video of the cached window, and the position of the window's first frame in it."""
         self._chunks: dict[int, LoadedImages | UnitError] = {}
         """The decoded chunks of the cached window, by the position of their first frame in it."""
-        self._ahead = _begun((), job.config.decode)
+        self._downloads = _start_downloads((), job.config.decode)
         self.num_threads = 1
 
     def load(self, chunk: Chunk) -> LoadedImages:
         """Returns a chunk's images. Raises UnitError if none of a video chunk's frames can be decoded."""
         if isinstance(chunk, ImageChunk):
-            return self._load_images(chunk)
+            return self._load_image_chunk(chunk)
+        return self._load_video_chunk(chunk)
+
+    def _load_video_chunk(self, chunk: VideoChunk) -> LoadedImages:
+        """Returns a chunk's frames, with their flow if the job uses it. Closes the video unless a chunk follows."""
         start = chunk.start - chunk.window_start
         spec = chunk.route.frame_spec(self._job, (chunk.height_px, chunk.width_px))
         if spec.needs_anchors and not chunk.as_stills:
-            if self._held != (chunk.video, chunk.window_start):
-                self._held = chunk.video, chunk.window_start
+            window = chunk.video, chunk.window_start
+            if window != self._window:
+                self._window = window
                 self._chunks = self._load_window(chunk, spec)
             loaded = self._chunks[start]
         else:
             loaded = self._load_frames(chunk, spec, range(start, start + len(chunk.frame_index)))
         chunk.notes = [*chunk.notes, *chunk.files.notes(chunk.source, self._config.decode)]
         if not chunk.is_continued:
-            self._held, self._chunks = ("", 0), {}
-            if chunk.files.kind == "video":
-                sandboxed(self._config.decode, close_video)
+            self._close_video(chunk)
         if isinstance(loaded, UnitError):
             raise loaded
         if self._config.flow is not None:
-            positions = loaded.readable(chunk.frame_index)
-            loaded.flow = read_video_flow(self._config.flow, chunk.names[0], positions)
+            frame_numbers = loaded.readable(chunk.frame_index)
+            loaded.flow = read_video_flow(self._config.flow, chunk.names[0], frame_numbers)
         if spec.decoding_share:
             Progress.within_unit(spec.decoding_share, chunk.unit)
         return loaded
 
-    def _load_images(self, chunk: ImageChunk) -> LoadedImages:
+    def _close_video(self, chunk: VideoChunk) -> None:
+        """Frees the cached window, and the decoder of the chunk's video."""
+        self._window = None
+        self._chunks = {}
+        if chunk.files.kind == "video":
+            sandboxed(self._config.decode, close_video)
+
+    def _load_image_chunk(self, chunk: ImageChunk) -> LoadedImages:
         """Reads still images, and records their checksums in the chunk's `versions` unless they are in an archive."""
         if chunk.ahead:
-            self._ahead.close()
-            self._ahead = _begun([*chunk.files.urls, *chunk.ahead], self._config.decode)
+            self._downloads.close()
+            self._downloads = _start_downloads([*chunk.files.urls, *chunk.ahead], self._config.decode)
         checksums: dict[str, int] | None = None if chunk.archive or not chunk.inputs else {}
-        loaded = load_stills(chunk.files, ahead=self._ahead, checksums=checksums, **self._still_options())
+        loaded = load_stills(chunk.files, ahead=self._downloads, checksums=checksums, **self._still_options())
         if checksums:
-            chunk.versions = input_versions(
-                (checksums.get(each.url, UNKNOWN) for each in chunk.inputs), chunk.inputs
-            )
+            input_checksums = (checksums.get(source.url, UNKNOWN) for source in chunk.inputs)
+            chunk.versions = input_versions(input_checksums, chunk.inputs)
         return loaded
 
     def _still_options(self) -> dict[str, Any]:
         """Returns the arguments with which a chunk's images or frames are read as still images."""
-        config, as_frames = self._config, self._job.output.record.settings.prepares_stills_as_frames
+        config = self._config
+        as_frames = self._job.output.record.settings.prepares_stills_as_frames
         tiles = int(config.tiles or 1)
         downscaler = self._model.downscaler(config.refine, tiles, as_frames=as_frames)
         return {
@@ -135,19 +155,23 @@ class ChunkLoader:
         }
 
     def _load_window(self, chunk: VideoChunk, spec: FrameSpec) -> dict[int, LoadedImages | UnitError]:
+        """Decodes all chunks of a chunk's window and finds their shots; returns them by their start in the window."""
         chunks: dict[int, LoadedImages | UnitError] = {}
-        images: dict[int, Image] = {}
+        frame_at: dict[int, Image] = {}
         for start, stop in clip_spans(len(chunk.files), chunk.chunk_images or self._config.chunk_images):
-            chunks[start] = loaded = self._load_frames(chunk, spec, range(start, stop))
+            positions = range(start, stop)
+            loaded = self._load_frames(chunk, spec, positions)
+            chunks[start] = loaded
             if isinstance(loaded, LoadedImages) and loaded.images is not None:
-                images |= zip(loaded.readable(range(start, stop)), loaded.images, strict=True)
-        if images:
-            _add_shots(chunks, images, self._config.anchor_frames)
+                frame_at.update(zip(loaded.readable(positions), loaded.images, strict=True))
+        if frame_at:
+            _add_shots(chunks, frame_at, self._config.anchor_frames)
         return chunks
 
     def _load_frames(self, chunk: VideoChunk, spec: FrameSpec, positions: range) -> LoadedImages | UnitError:
         """Decodes a range of a video's frames, or returns the error; the video stays open for the next range."""
-        files, size_px = chunk.files.pick(positions), (chunk.height_px, chunk.width_px)
+        files = chunk.files.pick(positions)
+        size_px = chunk.height_px, chunk.width_px
         try:
             if chunk.as_stills:
                 return load_frames_as_stills(files, size_px, **self._still_options())
@@ -179,7 +203,9 @@ def load_stills(
     Web images are downloaded concurrently, unless `ahead` is already prefetching them. Images in buckets are
     prefetched. `checksums` is filled with each file's checksum, by URL. `with_alpha` also fills `for_alpha`.
     """
-    downloads = ahead if ahead and ahead.begins_with(_on_web(files.urls)) else _begun(files.urls, limits)
+    if ahead and not ahead.begins_with(_web_urls(files.urls)):
+        ahead = None  # it fetches other images
+    downloads = ahead or _start_downloads(files.urls, limits)
 
     def fetch(url: str) -> tuple[str, Fetched | None]:
         content = read_if_small(url) if is_bucket_object(url) else downloads.result(url)
@@ -189,7 +215,7 @@ def load_stills(
         return url, content
 
     num_ahead = OBJECTS_AHEAD if any(map(is_bucket_object, files.urls)) else 0  # archives are read in order
-    read = each_sandboxed(
+    results = each_sandboxed(
         limits,
         downscale_fetched,
         files.urls,
@@ -200,19 +226,32 @@ def load_stills(
         release=downloads.release,
         num_ahead=num_ahead,
     )
-    loaded, found = _collected(read)
-    for_alpha = [images[1] for images, _ in found if with_alpha]
-    return replace(loaded, pictures=[images[0] for images, _ in found], for_alpha=for_alpha)
+    sizes_px = []
+    downscaled = []
+    for_alpha = []
+    for result in results:
+        if isinstance(result, UnitError):
+            sizes_px.append(UNKNOWN_SIZE)
+            continue
+        by_downscaler, size_px = result
+        sizes_px.append(size_px)
+        downscaled.append(by_downscaler[0])
+        if with_alpha:
+            for_alpha.append(cast("Image", by_downscaler[1]))
+    errors = [_error_message(result) for result in results]
+    return LoadedImages(sizes_px=sizes_px, errors=errors, pictures=downscaled, for_alpha=for_alpha)
 
 
-def _on_web(urls: Sequence[str]) -> list[str]:
+def _web_urls(urls: Sequence[str]) -> list[str]:
+    """Returns the distinct URLs of whole files on the web, without members of archives."""
     return [url for url in dict.fromkeys(urls) if is_web(url) and member_at(url) is None]
 
 
-def _begun(urls: Sequence[str], limits: DecodeLimits) -> Downloads:
-    skips = limits.skip_noai is not False
+def _start_downloads(urls: Sequence[str], limits: DecodeLimits) -> Downloads:
+    """Starts to download those of the images that are on the web."""
+    skip_noai = limits.skip_noai is not False
     return Downloads(
-        _on_web(urls), timeout_s=limits.url_timeout_s, max_bytes=limits.max_pixels, skip_noai=skips
+        _web_urls(urls), timeout_s=limits.url_timeout_s, max_bytes=limits.max_pixels, skip_noai=skip_noai
     )
 
 
@@ -228,21 +267,26 @@ def load_frames_as_stills(
     """Reads video frames as `load_stills` would read PNGs of them. A video file stays open, or raises UnitError."""
     if files.kind == "files":
         return load_stills(files, limits, downscaler, num_threads, with_alpha=with_alpha)
-    errors, pictures, for_alpha = list[str](), list[Downscaled](), list[Image]()
-    for span in clip_spans(len(files), max(1, PIXELS_AT_ONCE // math.prod(size_px))):
-        some = files.pick(range(*span))
+    errors: list[str] = []
+    downscaled: list[Downscaled] = []
+    for_alpha: list[Image] = []
+    frames_at_once = max(1, PIXELS_AT_ONCE // math.prod(size_px))
+    for start, stop in clip_spans(len(files), frames_at_once):
+        group = files.pick(range(start, stop))
         try:
-            loaded = load_frames(some, size_px, size_px, limits, with_pictures=False, keep_open=True)
+            loaded = load_frames(group, size_px, size_px, limits, with_pictures=False, keep_open=True)
         except MissingFramesError:
-            if span[1] == len(files) and not pictures:
+            are_all_missing = stop == len(files) and not downscaled
+            if are_all_missing:
                 raise
-            loaded = LoadedImages(sizes_px=(), errors=[UNDECODABLE] * len(some))
+            loaded = LoadedImages(sizes_px=(), errors=[UNDECODABLE] * len(group))
         errors += loaded.errors
         for frame in map(channels_last, loaded.frames):
-            pictures.append(downscaler(frame))
-            for_alpha += [as_pixels(Downscaler()(frame))] if with_alpha else []
+            downscaled.append(downscaler(frame))
+            if with_alpha:
+                for_alpha.append(as_pixels(Downscaler()(frame)))
     return LoadedImages(
-        sizes_px=[size_px] * len(files), errors=errors, pictures=pictures, for_alpha=for_alpha
+        sizes_px=[size_px] * len(files), errors=errors, pictures=downscaled, for_alpha=for_alpha
     )
 
 
@@ -259,62 +303,90 @@ def load_frames(
     """Reads video frames, both at the network's input size and downscaled. Raises UnitError if a video file fails."""
     input_px = inputs.for_image(*size_px) if isinstance(inputs, InputSize) else inputs
     if files.kind == "files":
-        read = each_sandboxed(
-            limits, read_downscaled_and_resized, files.urls, *input_px, num_threads=num_threads
-        )
-        loaded, found = _collected(read)
-        images = np.stack([each[2] for each in found]) if found else np.empty((0, 3, *input_px), np.uint8)
-        return replace(loaded, images=images, pictures=[each[0] for each in found])
-    sizes_px = (input_px, downscaled_size(*size_px))[: 1 + with_pictures]
-    errors = [""] * len(files)
+        return _load_frame_files(files.urls, input_px, limits, num_threads)
+    sizes_px = (input_px, downscaled_size(*size_px)) if with_pictures else (input_px,)
     if files.kind == "video":
-        try:
-            images, *pictures = files.decode(sizes_px, limits, keep_open=keep_open)
-        except MissingFramesError as error:
-            if len(error.positions) == len(files):
-                raise
-            errors = [UNDECODABLE * (place in error.positions) for place in range(len(files))]
-            intact = files.pick([place for place, reason in enumerate(errors) if not reason])
-            images, *pictures = intact.decode(sizes_px, limits, keep_open=keep_open)
+        frames_by_size, errors = _decode_intact_frames(files, sizes_px, limits, keep_open=keep_open)
     else:
-        images, *pictures = (files.read(*size, limits) for size in sizes_px)
+        frames_by_size = [files.read(*size, limits) for size in sizes_px]
+        errors = [""] * len(files)
+    jpegs = []
+    if with_pictures:
+        jpegs = [encode_image(frame.transpose(1, 2, 0)) for frame in frames_by_size[1]]
     return LoadedImages(
-        images=images,
-        sizes_px=[size_px] * len(files),
-        errors=errors,
-        pictures=[encode_image(frame.transpose(1, 2, 0)) for size in pictures for frame in size],
+        images=frames_by_size[0], sizes_px=[size_px] * len(files), errors=errors, pictures=jpegs
     )
 
 
-def _collected(results: Iterable[tuple[Any, ...] | UnitError]) -> tuple[LoadedImages, list[tuple[Any, ...]]]:
-    """Gathers the sizes and errors of files that were read; the size is the second value of each file's result.
+def _decode_intact_frames(
+    files: FrameList, sizes_px: tuple[tuple[int, int], ...], limits: DecodeLimits, *, keep_open: bool
+) -> tuple[list[Frames], list[str]]:
+    """Decodes a video file's intact frames at each size; also returns every frame's error, or an empty string.
 
-    It also returns the result of each readable file.
+    Raises MissingFramesError if no frame is intact.
     """
-    sizes, errors, found = list[tuple[int, int]](), list[str](), list[tuple[Any, ...]]()
+    try:
+        return files.decode(sizes_px, limits, keep_open=keep_open), [""] * len(files)
+    except MissingFramesError as missing:
+        if len(missing.positions) == len(files):
+            raise
+        errors = [UNDECODABLE if position in missing.positions else "" for position in range(len(files))]
+        intact = files.pick([position for position, error in enumerate(errors) if not error])
+        return intact.decode(sizes_px, limits, keep_open=keep_open), errors
+
+
+def _load_frame_files(
+    urls: Sequence[str], input_px: tuple[int, int], limits: DecodeLimits, num_threads: int
+) -> LoadedImages:
+    """Reads frames that are image files, both at the network's input size and as downscaled JPEGs."""
+    results = each_sandboxed(limits, read_downscaled_and_resized, urls, *input_px, num_threads=num_threads)
+    sizes_px = []
+    jpegs = []
+    frames = []
     for result in results:
         if isinstance(result, UnitError):
-            sizes.append((0, 0))
-            errors.append(printable(without_secrets(str(result))))
-        else:
-            sizes.append(result[1])
-            errors.append("")
-            found.append(result)
-    return LoadedImages(sizes_px=sizes, errors=errors), found
+            sizes_px.append(UNKNOWN_SIZE)
+            continue
+        jpeg, size_px, frame = result
+        sizes_px.append(size_px)
+        jpegs.append(jpeg)
+        frames.append(frame)
+    return LoadedImages(
+        images=np.stack(frames) if frames else np.empty((0, 3, *input_px), np.uint8),
+        sizes_px=sizes_px,
+        errors=[_error_message(result) for result in results],
+        pictures=jpegs,
+    )
+
+
+def _error_message(result: object) -> str:
+    """Returns the message to store if reading a file resulted in an error, and else an empty string."""
+    return printable(without_secrets(str(result))) if isinstance(result, UnitError) else ""
 
 
 def _add_shots(
-    chunks: dict[int, LoadedImages | UnitError], images: dict[int, Image], anchor_frames: int
+    chunks: dict[int, LoadedImages | UnitError], frame_at: dict[int, Image], anchor_frames: int
 ) -> None:
-    """Splits decoded frames into shots; gives each chunk its frames' shot numbers and those shots' sample frames."""
-    positions = sorted(images)
-    shots = find_shots((images[position].transpose(1, 2, 0) for position in positions), anchor_frames)
-    shot_of = {position: number for number, shot in enumerate(shots) for position in positions[shot.frames]}
+    """Splits decoded frames into shots; gives each chunk its frames' shot numbers and those shots' sample frames.
+
+    The keys of `chunks` and `frame_at` are positions in their window. `frame_at` has only the readable frames.
+    """
+    positions = sorted(frame_at)
+    frames = [frame_at[position] for position in positions]
+    shots = find_shots((frame.transpose(1, 2, 0) for frame in frames), anchor_frames)
+    shot_at: dict[int, int] = {}
+    for number, shot in enumerate(shots):
+        shot_at |= dict.fromkeys(positions[shot.frames], number)
     for start, chunk in chunks.items():
         if isinstance(chunk, UnitError) or chunk.images is None or not len(chunk.images):
             continue
-        chunk.shots = [shot_of[start + own] for own in chunk.readable(range(len(chunk.errors)))]
-        present = range(chunk.shots[0], chunk.shots[-1] + 1)
-        chunk.anchor_shots = [number for number in present for _ in shots[number].anchors]
-        anchors = (images[positions[each]] for number in present for each in shots[number].anchors)
-        chunk.anchors = np.stack([*anchors])
+        readable_positions = chunk.readable(range(start, start + len(chunk.errors)))
+        chunk.shots = [shot_at[position] for position in readable_positions]
+        anchors = []
+        anchor_shots = []
+        for number in range(chunk.shots[0], chunk.shots[-1] + 1):
+            for index in shots[number].anchors:
+                anchors.append(frames[index])
+                anchor_shots.append(number)
+        chunk.anchors = np.stack(anchors)
+        chunk.anchor_shots = anchor_shots

@@ -12,13 +12,16 @@ METHODS = {"exact": "normalised cut", "scikit_learn": "spectral clustering"}
 
 def record_merging(running: JobRun) -> dict[str, Any]:
     """Tags the job's MLflow run with its way of merging; returns the summary's `merging`."""
-    merging = _merging(running.job)
+    merging = _describe_merging(running.job)
     running.logger.set_tags({f"gwm.merging.{key}": str(value) for key, value in merging.items()})
     return {"merging": merging}
 
 
-def _merging(job: Job[SegmentConfig]) -> dict[str, Any]:
-    """Returns the `method`, and for a cut what it compares. It loads no network, since a rerun may need none."""
+def _describe_merging(job: Job[SegmentConfig]) -> dict[str, Any]:
+    """Returns the name of the job's merging method, and the features by which it compares regions, if it does.
+
+    It loads no network, since a rerun may need none.
+    """
     with model_description(str(job.config.model)) as description:
         segmenter = description.get("segmenter", {})
     if segmenter.get("architecture") not in ("maskformer", "unet"):
@@ -27,7 +30,8 @@ def _merging(job: Job[SegmentConfig]) -> dict[str, Any]:
     if merge.features == "backbone":
         features = f"{merge.backbone.features} of {merge.backbone.name}"
     elif segmenter["architecture"] == "maskformer":
-        features = "{features} of {name}".format(**segmenter["backbone"])
+        backbone = segmenter["backbone"]
+        features = f"{backbone['features']} of {backbone['name']}"
     else:
         return {"method": "contact with the border", "regions": segmenter["num_masks"]}
     by_patches = "reduced_channels" in segmenter and merge.allows_patches

@@ -4,7 +4,7 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
-from operator import itemgetter
+from typing import NamedTuple
 
 from gwm.common.errors import NothingToDoError
 from gwm.common.placement import WAITS_FOR_STORAGE
@@ -31,7 +31,7 @@ from gwm.formats.dataset import unit_id
 from gwm.formats.manifest import ShardEntry, input_key, input_versions, write_part
 from gwm.formats.names import cutout_url, delete_image_files, delete_video, overlay_url
 from gwm.inputs.checksums import UNKNOWN
-from gwm.inputs.files import with_size
+from gwm.inputs.files import Contents, with_size
 from gwm.inputs.kinds import TIFF_SUFFIXES, Source, suffix_of
 from gwm.inputs.layouts import frames_by_video
 from gwm.inputs.metadata_files import described_members
@@ -46,6 +46,17 @@ from gwm.roi import RegionsOfInterest
 
 WHOLE_VIDEO = 2**31
 """The chunk size, covering a whole video, that earlier versions used when tracking objects."""
+IMAGES_PER_SEEK_COST = 4
+"""A worker reads this many times an archive's `seek_cost` in images at a stretch, so that seeking costs little."""
+
+
+class _Fit(NamedTuple):
+    """How well the chunks of one size agree with the units that earlier runs wrote of an input; greater is better."""
+
+    num_matching: int
+    """How many of the written units are among the planned ones."""
+    has_same_total: bool
+    """Whether the earlier runs split the input into as many units."""
 
 
 class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
@@ -59,155 +70,191 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
     resources = WAITS_FOR_STORAGE
 
     def __init__(self, job: Job[SegmentConfig], router: Router | None = None) -> None:
-        self._config, self._output, self._fingerprint = job.config, job.output, job.unit_fingerprint
-        self._job, self._router = job, router or Router()
-        self._default = self._router.default  # once, on the driver: it may read the model's files
+        self._job = job
+        self._config = job.config
+        self._output = job.output
+        self._fingerprint = job.unit_fingerprint
+        self._router = router or Router()
+        self._default_route = self._router.default  # once, on the driver: it may read the model's files
         self._roi = RegionsOfInterest.of(job.output)
 
     def work(self, unit: Input) -> Iterator[UnitGroup[Chunk]]:
         """Splits a group of still images, a video or an archive into units of work; yields runs of consecutive ones."""
         if not unit.is_video:
-            yield self._of_files(unit)
+            yield self._plan_image_files(unit)
             return
         source = with_size(unit.sources[0])
         whole = whole_unit(input_unit([source], self._fingerprint), source)
         plans = self._plans_as_begun(source, whole, unit.begun)
         remove_outdated(self._output, unit, plans)
         if source.kind == "archive" and self._output.record.kept_types:
-            self._correct_archive(whole, unit.begun, plans)
-        left = [chunk for chunks, _, _ in plans for chunk in chunks if chunk.unit not in unit.settled]
-        # A whole video would not fit into memory.
-        if any(isinstance(chunk, VideoChunk) and chunk.chunk_images == WHOLE_VIDEO for chunk in left):
-            self._output.remove(dict.fromkeys(entry.unit for entry in unit.begun))
-            unit, plans = replace(unit, settled={}), self._plans_as_begun(source, whole, ())
-        videos = ([each for each in chunks if isinstance(each, VideoChunk)] for chunks, _, _ in plans)
-        deferred = [
-            own[0].inputs[0] for own in videos if left and own and not self._is_routed(own, whole.keys)
-        ]
-        if deferred:
-            waiting = [InputVideo(video, whole.keys) for video in deferred]
-            yield [Outcome(status="skipped", num_units=0, waiting=waiting)]
-            return
-        for chunks, _, _ in plans:
-            if any(chunk.is_video and chunk.unit not in unit.settled for chunk in chunks):
-                self._delete_overlays(chunks[0].inputs[0])
-        yield from in_runs(self.name(), whole, plans, unit.settled)
+            outdated = [entry for entry in unit.begun if entry.versions != whole.versions]
+            self._update_kept_columns(outdated, plans, whole.versions)
+            self._remove_renamed_members(outdated, plans)
 
-    def _correct_archive(
-        self, whole: Unit, begun: Sequence[ShardEntry], plans: Sequence[Plan[Chunk]]
+        settled = unit.settled
+        unfinished = [chunk for chunk in _chunks_in(plans) if chunk.unit not in settled]
+        if any(isinstance(chunk, VideoChunk) and chunk.chunk_images == WHOLE_VIDEO for chunk in unfinished):
+            # A whole video would not fit into memory, so the input starts again in smaller chunks.
+            self._output.remove(dict.fromkeys(entry.unit for entry in unit.begun))
+            settled = {}
+            plans = self._plans_as_begun(source, whole, begun=())
+
+        deferred = self._route_videos(plans, whole.keys) if unfinished else []
+        if deferred:
+            yield [Outcome(status="skipped", num_units=0, waiting=deferred)]
+            return
+        for chunks in _chunks_by_video(plans):
+            if any(chunk.unit not in settled for chunk in chunks):
+                self._delete_overlays(chunks[0].inputs[0])
+        yield from in_runs(self.name(), whole, plans, settled)
+
+    def _update_kept_columns(
+        self, outdated: Sequence[ShardEntry], plans: Sequence[Plan[Chunk]], versions: bytes
     ) -> None:
-        """Gives an archive's shards today's `keep_columns`, if it or a file that describes it was written since."""
-        members = {chunk.unit: chunk.inputs for chunks, _, _ in plans for chunk in chunks}
-        failed = {failure.unit.unit for _, failures, _ in plans for failure in failures}
-        outdated = [entry for entry in begun if entry.versions != whole.versions]
-        known = [entry for entry in outdated if entry.unit in members or not entry.num_rows]
-        corrected = (corrected_shard(self._output, entry, members.get(entry.unit, ())) for entry in known)
-        write_part(
-            self._output.url, [replace(entry, versions=whole.versions) for entry in corrected if entry]
-        )
-        # Members were renamed, and neither the archive's size nor its sampled checksum shows it.
-        if not failed and (gone := [entry for entry in outdated if entry.unit not in members]):
-            output = self._output
-            for entry in (entry for entry in gone if not entry.is_video):
-                delete_image_files(output.photographs_in(entry), output, [entry.unit])
-            output.remove(dict.fromkeys(entry.unit for entry in gone))
+        """Gives an archive's outdated shards today's `keep_columns`, and records their new `versions` in the manifest.
+
+        A shard is outdated if the archive, or a file that describes it, was written since.
+        """
+        members_by_unit = {chunk.unit: chunk.inputs for chunk in _chunks_in(plans)}
+        updated = []
+        for entry in outdated:
+            if entry.num_rows and entry.unit not in members_by_unit:
+                continue
+            corrected = corrected_shard(self._output, entry, members_by_unit.get(entry.unit, ()))
+            if corrected:
+                updated.append(replace(corrected, versions=versions))
+        write_part(self._output.url, updated)
+
+    def _remove_renamed_members(self, outdated: Sequence[ShardEntry], plans: Sequence[Plan[Chunk]]) -> None:
+        """Deletes those outdated shards of an archive that no plan has any more, with the files of their images.
+
+        Their members were renamed, and neither the archive's size nor its sampled checksum shows it. Nothing is
+        deleted if some of the archive could not be planned.
+        """
+        if any(failures for _, failures, _ in plans):
+            return
+        planned = {chunk.unit for chunk in _chunks_in(plans)}
+        unplanned = [entry for entry in outdated if entry.unit not in planned]
+        if not unplanned:
+            return
+        for entry in unplanned:
+            if not entry.is_video:
+                delete_image_files(self._output.photographs_in(entry), self._output, [entry.unit])
+        self._output.remove(dict.fromkeys(entry.unit for entry in unplanned))
 
     def _plans_as_begun(self, source: Source, whole: Unit, begun: Sequence[ShardEntry]) -> list[Plan[Chunk]]:
-        """Splits a video or archive into chunks of the size that earlier runs used, so that results do not overlap."""
-        tried: list[tuple[tuple[int, bool], list[Plan[Chunk]]]] = []
-        for size in chunk_sizes(self._job):
-            config = replace(
-                self._config, chunk_images=size, frames=frames_as_begun(begun, self._config.frames)
-            )
-            if source.kind == "archive":
-                plans = self._of_archive(source, whole, config)
-            else:
-                plans = [attempted(self.name(), whole, partial(self._plan, source, config))]
-            units = {each.unit for each in all_units(plans)}
-            fit = sum(entry.unit in units for entry in begun), all(e.video_units == len(units) for e in begun)
-            if fit == (len(begun), True):
-                return plans
-            tried.append((fit, plans))
-        return max(tried, key=itemgetter(0))[1]
+        """Splits a video or archive into chunks of the size that earlier runs used, so that results do not overlap.
 
-    def _of_files(self, unit: Input) -> list[ImageChunk]:
-        size, chunks = len(unit.sources) if unit.num_chunks == 1 else self._config.chunk_images, []
+        That is the first size that fits best to `begun`, the units that these runs wrote.
+        """
+        frames = frames_as_begun(begun, self._config.frames)
+        plans_by_fit: dict[_Fit, list[Plan[Chunk]]] = {}
+        for size in chunk_sizes(self._job):
+            config = replace(self._config, chunk_images=size, frames=frames)
+            if source.kind == "archive":
+                plans = self._plan_archive(source, whole, config)
+            else:
+                plans = [attempted(self.name(), whole, partial(self._plan_video, source, config))]
+            planned = {unit.unit for unit in all_units(plans)}
+            fit = _Fit(
+                num_matching=sum(1 for entry in begun if entry.unit in planned),
+                has_same_total=all(entry.video_units == len(planned) for entry in begun),
+            )
+            if fit.num_matching == len(begun) and fit.has_same_total:
+                return plans
+            plans_by_fit.setdefault(fit, plans)
+        return plans_by_fit[max(plans_by_fit)]
+
+    def _plan_image_files(self, unit: Input) -> list[ImageChunk]:
+        """Splits a group of image files into chunks. The first lists the others' images, which it prefetches."""
+        size = len(unit.sources) if unit.num_chunks == 1 else self._config.chunk_images
+        chunks = []
         for start in range(0, len(unit.sources), size):
-            some = Input(sources=unit.sources[start : start + size])
-            keys = b"".join(input_key(source.name, source.size_bytes) for source in some.sources)
-            chunks.append(replace(self._photographs(some.sources, some.name), keys=keys))
-            if any(source.row_hash for source in some.sources):  # `LoadChunk` records nothing of web images
-                chunks[-1].versions = input_versions([UNKNOWN] * len(some.sources), some.sources)
-        chunks[0].input_units, chunks[0].ahead = len(chunks), [source.url for source in unit.sources[size:]]
+            sources = unit.sources[start : start + size]
+            chunk = self._image_chunk(sources, Input(sources=sources).name)
+            chunk.keys = b"".join(input_key(source.name, source.size_bytes) for source in sources)
+            if any(source.row_hash for source in sources):  # `LoadChunk` records nothing of web images
+                chunk.versions = input_versions([UNKNOWN] * len(sources), sources)
+            chunks.append(chunk)
+        chunks[0].input_units = len(chunks)
+        chunks[0].ahead = [source.url for source in unit.sources[size:]]
         return chunks
 
-    def _photographs(self, sources: Sequence[Source], name: str, archive: str | None = None) -> ImageChunk:
+    def _image_chunk(self, sources: Sequence[Source], name: str, archive: str | None = None) -> ImageChunk:
         return ImageChunk(
             unit=input_unit(sources, self._fingerprint),
             source=name,
             names=[source.name for source in sources],
             files=FrameList(kind="files", urls=tuple(source.url for source in sources)),
-            route=self._default,
+            route=self._default_route,
             inputs=sources,
             archive=archive,
         )
 
-    def _of_archive(self, archive: Source, whole: Unit, config: SegmentConfig) -> list[Plan[Chunk]]:
+    def _plan_archive(self, archive: Source, whole: Unit, config: SegmentConfig) -> list[Plan[Chunk]]:
         """Splits an archive's contents into units of work, grouped so that seeking to each group costs little."""
         contents, plans = opened(
             self.name(), whole, archive, config.decode, config.keep_columns, bool(config.frames)
         )
         contents = described_members(archive, contents, config.keep_columns, config.decode)
-        members, whole.notes = contents.members, contents.notes
-        photographs = [member for member in members if member.kind == "image"]
-        chunks: list[Chunk] = [
-            self._photographs(photographs[start : start + config.chunk_images], archive.name, archive.name)
-            for start in range(0, len(photographs), config.chunk_images)
-        ]
-        names = (member.name[len(archive.name) + 1 :] for member in photographs)
-        if config.frames is None and frames_by_video(names, is_told=False):
-            whole.notes = [
-                *whole.notes,
-                "gwm: numbered images in archives are segmented one by one; frames=true treats them as videos.",
-            ]
-        has_stacks = any(each.kind == "video" and suffix_of(each.url) in TIFF_SUFFIXES for each in members)
-        for chunk in chunks:  # earlier versions had their first pages among the photographs
-            chunk.is_revised = has_stacks
-        length = min(MOST_UNITS, 1 + max(RUN_FRAMES, 4 * contents.seek_cost) // config.chunk_images)
-        plans += [(chunks[start : start + length], [], None) for start in range(0, len(chunks), length)]
-        for member in members:
+        whole.notes = [*contents.notes, *_numbered_image_notes(archive, contents, config)]
+        plans += self._plan_archived_images(archive, contents, config.chunk_images)
+        for member in contents.members:
             if member.kind != "image":
                 video = Unit(unit=input_unit([member], self._fingerprint), source=member.name)
-                plans.append(attempted(self.name(), video, partial(self._plan, member, config, archive.name)))
+                plan_member = partial(self._plan_video, member, config, archive.name)
+                plans.append(attempted(self.name(), video, plan_member))
         return plans
 
-    def _plan(self, source: Source, config: SegmentConfig, archive: str | None = None) -> Plan[Chunk]:
+    def _plan_archived_images(
+        self, archive: Source, contents: Contents, chunk_images: int
+    ) -> list[Plan[Chunk]]:
+        """Splits an archive's still images into chunks; returns a plan for each run of chunks that one worker reads."""
+        images = [member for member in contents.members if member.kind == "image"]
+        has_stacks = any(
+            member.kind == "video" and suffix_of(member.url) in TIFF_SUFFIXES for member in contents.members
+        )
+        chunks: list[Chunk] = []
+        for start in range(0, len(images), chunk_images):
+            chunk = self._image_chunk(images[start : start + chunk_images], archive.name, archive.name)
+            chunk.is_revised = has_stacks  # earlier versions had their first pages among the still images
+            chunks.append(chunk)
+        run_images = max(RUN_FRAMES, IMAGES_PER_SEEK_COST * contents.seek_cost)
+        run_chunks = min(MOST_UNITS, 1 + run_images // chunk_images)
+        runs = [chunks[start : start + run_chunks] for start in range(0, len(chunks), run_chunks)]
+        return [(run, [], None) for run in runs]  # without failures or keyframes
+
+    def _plan_video(self, source: Source, config: SegmentConfig, archive: str | None = None) -> Plan[Chunk]:
+        """Indexes a video; returns all its chunks, a failure if frames are missing, and each frame's keyframe."""
         index = index_of(self._job, source)
         check_size(source, index.height_px, index.width_px, config.decode)
-        if not len(kept := index.selected(config.decode)):
+        selected = index.selected(config.decode)
+        if not len(selected):
             raise NothingToDoError(f"{source.name} has no frame between decode.start_s and decode.end_s")
-        files = all_frames(source, index).pick(kept.tolist())
+        files = all_frames(source, index).pick(selected.tolist())
         video = numbered_unit(input_unit([source], self._fingerprint), index)
-        of_window = {
-            start: files.pick(range(start, stop)) for start, stop in window_spans(len(files), config)
-        }
-        starts, chunks, clock = [*of_window], list[Chunk](), index.clock(kept)
+        windows = window_spans(len(files), config)
+        window_starts = [start for start, _ in windows]
+        window_files = [files.pick(range(start, stop)) for start, stop in windows]
+        clock = index.clock(selected)
+        chunks: list[Chunk] = []
         for unit, start, stop in chunk_units(video, len(files), config):
-            window = starts[bisect_right(starts, start) - 1]
+            window = bisect_right(window_starts, start) - 1
             chunks.append(
                 VideoChunk(
                     unit=unit,
                     source=source.name,
                     names=[source.name],
-                    files=of_window[window],
-                    route=self._default,
-                    frame_index=kept[start:stop].tolist(),
-                    pts_s=() if index.start_s is None else index.pts_s[kept[start:stop]].tolist(),
+                    files=window_files[window],
+                    route=self._default_route,
+                    frame_index=selected[start:stop].tolist(),
+                    pts_s=() if index.start_s is None else index.pts_s[selected[start:stop]].tolist(),
                     look=index.look if files.kind == "video" else None,
                     clock=clock,
                     video=video,
                     start=start,
-                    window_start=window,
+                    window_start=window_starts[window],
                     chunk_images=config.chunk_images,
                     height_px=index.height_px,
                     width_px=index.width_px,
@@ -221,19 +268,48 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
         end = Unit(unit=unit_id(video, "end"), source=source.name)
         return chunks, missing_end(self.name(), end, index), keyframes_before(index)
 
-    def _is_routed(self, chunks: Sequence[VideoChunk], keys: bytes) -> bool:
-        """Chooses the model that segments each chunk of a video; returns False if the video is put off until later."""
-        routes = self._router.route(InputVideo(chunks[0].inputs[0], keys), chunks)
-        if routes is None:
-            return False
-        for chunk, route in zip(chunks, routes, strict=True):
-            chunk.route = route
-        return True
+    def _route_videos(self, plans: Sequence[Plan[Chunk]], keys: bytes) -> list[InputVideo]:
+        """Sets the `route` (the model) of each video's chunks; returns the videos that the router defers instead."""
+        deferred = []
+        for chunks in _chunks_by_video(plans):
+            video = InputVideo(chunks[0].inputs[0], keys)
+            routes = self._router.route(video, chunks)
+            if routes is None:
+                deferred.append(video)
+                continue
+            for chunk, route in zip(chunks, routes, strict=True):
+                chunk.route = route
+        return deferred
 
     def _delete_overlays(self, source: Source) -> None:
         """Deletes a video's overlay and cut-out before more of its masks are computed, so that they are redrawn."""
         for url in (overlay_url(source, self._output), cutout_url(source, self._output)):
             delete_video(self._output.url, url)
+
+
+def _chunks_in(plans: Sequence[Plan[Chunk]]) -> Iterator[Chunk]:
+    """Yields the chunks of all plans."""
+    for chunks, _, _ in plans:
+        yield from chunks
+
+
+def _chunks_by_video(plans: Sequence[Plan[Chunk]]) -> Iterator[list[VideoChunk]]:
+    """Yields the chunks of each video that could be planned, and leaves out the plans of still images."""
+    for chunks, _, _ in plans:
+        video_chunks = [chunk for chunk in chunks if isinstance(chunk, VideoChunk)]
+        if video_chunks:
+            yield video_chunks
+
+
+def _numbered_image_notes(archive: Source, contents: Contents, config: SegmentConfig) -> list[str]:
+    """Returns a note for the user if an archive's images look like video frames, and `frames` is not given."""
+    prefix_length = len(f"{archive.name}/")
+    paths = (member.name[prefix_length:] for member in contents.members if member.kind == "image")
+    if config.frames is None and frames_by_video(paths, is_told=False):
+        return [
+            "gwm: numbered images in archives are segmented one by one; frames=true treats them as videos."
+        ]
+    return []
 
 
 def input_unit(sources: Sequence[Source], fingerprint: str) -> str:
@@ -246,14 +322,14 @@ def input_unit(sources: Sequence[Source], fingerprint: str) -> str:
 def index_of(job: Job[SegmentConfig], source: Source) -> VideoIndex:
     """Returns a video's frame index, with the same timestamps and frame selection as its existing masks."""
 
-    def units(index: VideoIndex) -> Iterator[str]:
+    def possible_chunk_ids(index: VideoIndex) -> Iterator[str]:
         video = numbered_unit(input_unit([with_size(source)], job.unit_fingerprint), index)
         num_frames = len(index.selected(job.config.decode))
         for size in chunk_sizes(job):
             config = replace(job.config, chunk_images=size)
             yield from (unit for unit, _, _ in chunk_units(video, num_frames, config))
 
-    return index_as_begun(source, job.config.decode, job.output, units)
+    return index_as_begun(source, job.config.decode, job.output, possible_chunk_ids)
 
 
 def numbered_unit(video: str, index: VideoIndex) -> str:
@@ -263,9 +339,11 @@ def numbered_unit(video: str, index: VideoIndex) -> str:
 
 def chunk_sizes(job: Job[SegmentConfig]) -> Iterator[int]:
     """Yields the numbers of images per unit of work to try: this run's, then those of other runs into this output."""
-    own = job.config.chunk_images
-    yield own
-    yield from sorted({int(job.values.get("chunk_images") or own), *job.output.added_chunk_sizes()} - {own})
+    current = job.config.chunk_images
+    yield current
+    first = int(job.values.get("chunk_images") or current)
+    recorded = {first, *job.output.added_chunk_sizes()}
+    yield from sorted(recorded - {current})
     if job.config.write_objects and not job.output.record.settings.writes_times:
         yield WHOLE_VIDEO
 
@@ -279,5 +357,10 @@ def chunk_units(video: str, num_frames: int, config: SegmentConfig) -> list[tupl
 def window_spans(num_frames: int, config: SegmentConfig) -> list[tuple[int, int]]:
     """Returns the ranges [start, stop) of frames that are decoded together: up to RUN_FRAMES, the last a bit more."""
     chunks = clip_spans(num_frames, config.chunk_images)
-    num_chunks = min(WINDOW_CHUNKS, max(1, RUN_FRAMES // config.chunk_images))
-    return [(chunks[first][0], chunks[last - 1][1]) for first, last in clip_spans(len(chunks), num_chunks)]
+    chunks_per_window = min(WINDOW_CHUNKS, max(1, RUN_FRAMES // config.chunk_images))
+    windows = []
+    for first_chunk, stop_chunk in clip_spans(len(chunks), chunks_per_window):
+        start, _ = chunks[first_chunk]
+        _, stop = chunks[stop_chunk - 1]
+        windows.append((start, stop))
+    return windows

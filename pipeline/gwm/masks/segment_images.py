@@ -24,13 +24,16 @@ class SegmentImages(Stage[LoadedChunk, PredictedChunk | MaskedChunk]):
     has_network = True
 
     def __init__(self, job: Job[SegmentConfig], router: Router | None = None) -> None:
-        self._job, self._router = job, router or Router()
+        self._job = job
+        self._router = router or Router()
 
     def load(self, device: str, num_threads: int) -> None:
         """Sets up torch, and loads the job's main segmentation model if most of the work will need it."""
         set_up_torch(num_threads, device)
-        self._resources, self._roi = (device, num_threads), RegionsOfInterest.of(self._job.output)
-        self._networks = dict[type, tuple[Route, Network]]()
+        self._device = device
+        self._network_threads = num_threads
+        self._roi = RegionsOfInterest.of(self._job.output)
+        self._networks: dict[type, tuple[Route, Network]] = {}
         """The network that was used last, for each kind of route."""
         if self._router.preloads_default:
             self._network_of(self._router.default)
@@ -40,17 +43,23 @@ class SegmentImages(Stage[LoadedChunk, PredictedChunk | MaskedChunk]):
         route = unit.chunk.route
         try:
             predicted = self._network_of(route)(unit)
-            yield (
-                predicted if self._job.config.refines_apart else route.encode(self._job, predicted, self._roi)
-            )
+            if self._job.config.refines_apart:
+                yield predicted
+            else:
+                yield route.encode(self._job, predicted, self._roi)
         except FloatingPointError as error:
             raise UnitError(str(error)) from error
 
     def _network_of(self, route: Route) -> Network:
+        """Returns a route's network, and loads it unless it is the one of its kind that was used last."""
         kind = type(route)
-        if kind not in self._networks or self._networks[kind][0] != route:
-            self._networks[kind] = route, route.load(self._job, *self._resources)
-        return self._networks[kind][1]
+        if kind in self._networks:
+            last_route, network = self._networks[kind]
+            if last_route == route:
+                return network
+        network = route.load(self._job, self._device, self._network_threads)
+        self._networks[kind] = route, network
+        return network
 
 
 class RefineMasks(Stage[PredictedChunk, MaskedChunk]):
@@ -59,7 +68,8 @@ class RefineMasks(Stage[PredictedChunk, MaskedChunk]):
     resources = SHARES_A_CPU
 
     def __init__(self, job: Job[SegmentConfig]) -> None:
-        self._job, self._roi = job, RegionsOfInterest.of(job.output)
+        self._job = job
+        self._roi = RegionsOfInterest.of(job.output)
 
     def work(self, unit: PredictedChunk) -> Iterator[MaskedChunk]:
         """Turns the network's outputs into masks."""

@@ -26,26 +26,37 @@ def check_files_of_inputs(job: Job[SegmentConfig], inputs: JobInputs) -> None:
     inputs are not read.
     """
     output = job.output.url
-    folders = {output: ".mp4"} if job.config.write_files else {}
-    if job.config.cutouts:
-        folders[storage.join(output, CUTOUTS)] = ".mov"
-    if not folders or len(finished := inputs.manifest()) > MOST_KEPT:
+    folders = _result_folders(job)
+    if not folders:
+        return
+    finished = inputs.manifest()
+    if len(finished) > MOST_KEPT:
         return
     existing = sorted(url for url in storage.list_files(output) if url.lower().endswith(SUFFIXES))
     if not existing:
         return
     record = read_record(output)
-    naming = record.naming if record else job.config.names or "full"
+    naming = record.naming if record else (job.config.names or "full")
     for source in inputs:
         for url in _existing_files_of(source, folders, naming, existing):
             if record is None or url == source.url:
                 raise ownership.InTheWayError(url)
-            if not finished.knows(source.name) and not _may_be_own(output, naming, url):
+            if not finished.knows(source.name) and not _may_be_from_earlier_run(output, naming, url):
                 raise ownership.InTheWayError(url)
 
 
-def _may_be_own(output: str, naming: Naming, url: str) -> bool:
-    """Whether an interrupted run of this output may have written a PNG or a video."""
+def _result_folders(job: Job[SegmentConfig]) -> dict[str, str]:
+    """Maps each folder in which the job names files after its inputs to the suffix of the videos there."""
+    folders = {}
+    if job.config.write_files:
+        folders[job.output.url] = ".mp4"
+    if job.config.cutouts:
+        folders[storage.join(job.output.url, CUTOUTS)] = ".mov"
+    return folders
+
+
+def _may_be_from_earlier_run(output: str, naming: Naming, url: str) -> bool:
+    """Returns whether an interrupted run of this output may have written a PNG or a video."""
     if url.endswith(".png"):
         return is_own(url, partial(may_be_own_png, output, naming))
     return ownership.owns(output, storage.relative(url, output))

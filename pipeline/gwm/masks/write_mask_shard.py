@@ -2,21 +2,19 @@
 
 from collections.abc import Iterator, Sequence
 
+import pyarrow as pa
+
 from gwm.common.placement import WAITS_FOR_STORAGE
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.stage import LastStage
 from gwm.formats import ownership
 from gwm.formats.manifest import shard_metadata, with_errors
-from gwm.formats.masks import (
-    mask_table,
-    with_input_columns,
-    with_times_and_boxes,
-)
+from gwm.formats.masks import MaskRow, mask_table, with_input_columns, with_times_and_boxes
 from gwm.inputs.columns import misfit_notes
 from gwm.inputs.kinds import Source
 from gwm.inputs.web import SKIPPED_FOR_NOAI
-from gwm.masks.chunks import MaskedChunk, VideoChunk
+from gwm.masks.chunks import Chunk, MaskedChunk, VideoChunk
 from gwm.masks.image_files import FileWriter, write_image_files
 from gwm.resume.units import Outcome
 
@@ -28,40 +26,61 @@ class WriteMaskShard(LastStage[MaskedChunk]):
 
     def __init__(self, job: Job[SegmentConfig], writers: Sequence[FileWriter] = ()) -> None:
         super().__init__(job.output)
-        self._config, self._writers = job.config, writers
+        self._config = job.config
+        self._writers = writers
         self._model = job.model
 
     def work(self, unit: MaskedChunk) -> Iterator[Outcome]:
         """Writes one chunk's per-image files, such as PNG masks, and then its Parquet file of masks."""
-        chunk, masks, config = unit.chunk, unit.masks, self._config
-        video = chunk if isinstance(chunk, VideoChunk) else None
-        if video is None:
+        chunk = unit.chunk
+        masks = unit.masks
+        if not isinstance(chunk, VideoChunk):
             write_image_files(self._writers, zip(masks, chunk.files.urls, strict=True), self.num_threads)
-        columns = {
-            "objects": config.write_objects,
-            "confidences": config.write_objects and self._model is not None and self._model.finds_instances,
-            "classes": bool(self.output.record.classes),
-            "appearances": config.write_objects
-            and self._model is not None
-            and self._model.capabilities.describes_objects,
-            "alpha": config.write_alpha,
-            "scores": self.output.record.settings.writes_object_scores,
-        }
-        table = mask_table(masks, source=chunk.source, segments=config.write_segments, **columns)
-        errors = [mask.error for mask in masks]
         inputs = chunk.inputs or [Source(url="", name=name, kind="image") for name in chunk.names]
-        table = with_input_columns(
-            table, [*inputs] * (len(masks) if video else 1), chunk.archive, self.output
-        )
-        misfits = misfit_notes([each.columns for each in inputs], self.output.record.kept_types)
+        table = self._table(chunk, masks, inputs)
+        misfits = misfit_notes([source.columns for source in inputs], self.output.record.kept_types)
         chunk.notes = [*chunk.notes, *misfits]
-        table = with_times_and_boxes(table, video.pts_s if video else (), self.output, masks)
-        keys = chunk.keys if video or chunk.archive else with_errors(chunk.keys, list(map(bool, errors)))
-        metadata = {**table.schema.metadata, **shard_metadata(keys, chunk.video_units, chunk.versions)}
-        if video and video.clock and self.output.record.settings.writes_times:
-            metadata |= video.clock.as_metadata()
         for url, content in unit.files.items():
             ownership.write_bytes(url, content, ownership.proven)
-        entry = self.output.write_shard(chunk.unit, table.replace_schema_metadata(metadata))
-        num_noai = sum(error.endswith(SKIPPED_FOR_NOAI) for error in filter(None, errors))
-        yield Outcome.of(chunk, "done", entry, reason=next(filter(None, errors), ""), num_noai=num_noai)
+        entry = self.output.write_shard(chunk.unit, table)
+
+        errors = [mask.error for mask in masks if mask.error]
+        num_noai = sum(1 for error in errors if error.endswith(SKIPPED_FOR_NOAI))
+        yield Outcome.of(chunk, "done", entry, reason=errors[0] if errors else "", num_noai=num_noai)
+
+    def _table(self, chunk: Chunk, masks: list[MaskRow], inputs: Sequence[Source]) -> pa.Table:
+        """Builds the table of a chunk's shard: its masks, the columns of their inputs, and the shard's metadata."""
+        table = mask_table(masks, source=chunk.source, **self._optional_columns())
+        row_inputs = list(inputs)
+        pts_s: Sequence[float] = ()
+        if isinstance(chunk, VideoChunk):
+            row_inputs *= len(masks)  # all frames have the same input
+            pts_s = chunk.pts_s
+        table = with_input_columns(table, row_inputs, chunk.archive, self.output)
+        table = with_times_and_boxes(table, pts_s, self.output, masks)
+        return table.replace_schema_metadata({**table.schema.metadata, **self._metadata(chunk, masks)})
+
+    def _optional_columns(self) -> dict[str, bool]:
+        """Returns, for each optional group of columns, whether this job's shards have it."""
+        model = self._model
+        has_objects = self._config.write_objects
+        return {
+            "segments": self._config.write_segments,
+            "objects": has_objects,
+            "confidences": has_objects and model is not None and model.finds_instances,
+            "classes": bool(self.output.record.classes),
+            "appearances": has_objects and model is not None and model.capabilities.describes_objects,
+            "alpha": self._config.write_alpha,
+            "scores": self.output.record.settings.writes_object_scores,
+        }
+
+    def _metadata(self, chunk: Chunk, masks: Sequence[MaskRow]) -> dict[bytes, bytes]:
+        """Returns what a shard records of its inputs: their keys and versions, and a video's clock."""
+        keys = chunk.keys
+        has_key_per_image = not isinstance(chunk, VideoChunk) and not chunk.archive
+        if has_key_per_image:
+            keys = with_errors(keys, [bool(mask.error) for mask in masks])
+        metadata = shard_metadata(keys, chunk.video_units, chunk.versions)
+        if isinstance(chunk, VideoChunk) and chunk.clock and self.output.record.settings.writes_times:
+            metadata |= chunk.clock.as_metadata()
+        return metadata
