@@ -17,7 +17,8 @@ def prepare(config: PrepareConfig) -> dict[str, Any]:
     """Writes the flow of all videos as shards; returns the summary. A rerun does only what is missing."""
     # Whatever cannot work is refused here, before anything is written.
     videos = JobInputs(config)
-    config = videos.config = with_sampling(config, videos)
+    config = with_sampling(config, videos)
+    videos.config = config
     open_flow_source(config, "cpu")  # the network has its weights; no cluster was joined for this
     roi = RegionsOfInterest.given(config.decode)
     roi.check(videos, config.decode, config.output)
@@ -31,11 +32,18 @@ def prepare(config: PrepareConfig) -> dict[str, Any]:
     with open_run(job, SharedOptions.of(config), workload) as run:
         summary = compute_flow(run, job, videos, workload)
     videos.shares.say()
-    if not summary["dataset"]["num_shards"] and not summary["units"]["quarantined"] and config.part is None:
+    if config.part is None:  # one part of a job may well be empty
+        _check_not_empty(config, summary)
+    return summary
+
+
+def _check_not_empty(config: PrepareConfig, summary: dict[str, Any]) -> None:
+    """Raises GwmError if no clip was written or quarantined: there is no video, or nothing moves in any."""
+    if summary["dataset"]["num_shards"] or summary["units"]["quarantined"]:
+        return
+    if summary["motionless_clips"]:
         raise GwmError(
             f"No motion was detected in {config.videos}, so all clips were skipped: skip_motionless=false computes "
             "their flow anyway."
-            if summary["motionless_clips"]
-            else f"There is no video in {config.videos}."
         )
-    return summary
+    raise GwmError(f"There is no video in {config.videos}.")

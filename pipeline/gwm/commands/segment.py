@@ -43,7 +43,9 @@ def segment_with_model(
     registration: Mapping[str, str] | None = None,
 ) -> dict[str, Any]:
     """Segments all inputs with a trained model, and writes the masks, the run's summary and its report."""
-    inputs, videos = plan.inputs, videos or VideoSteps(run, plan.config, plan.inputs)
+    inputs = plan.inputs
+    videos = videos or VideoSteps(run, plan.config, inputs)
+    registration = registration or {}
     job = job.begin(inputs.root, plan.kept_types)
     plan.roi.keep_in(job.output)
     writers = file_writers(job)
@@ -63,7 +65,7 @@ def segment_with_model(
             **videos.check(running),
             **rendered,
             **validation_of(job, running.entries),
-            **{**(registration or {}), **tracks},
+            **{**registration, **tracks},
         )
     check_coverage(running, plan, summary)
     if running.totals.num_rows and not job.config.cutouts:
@@ -75,8 +77,12 @@ def segment_with_model(
 
 def file_writers(job: Job[SegmentConfig]) -> list[FileWriter]:
     """Returns the writers of the per-image files that the config asks for: PNG masks and cut-outs."""
-    asked = {FileWriter: job.config.write_files, CutoutWriter: job.config.cutouts}
-    return [writer(job) for writer, is_asked in asked.items() if is_asked]
+    writers = []
+    if job.config.write_files:
+        writers.append(FileWriter(job))
+    if job.config.cutouts:
+        writers.append(CutoutWriter(job))
+    return writers
 
 
 def train_and_segment(run: Run, plan: SegmentPlan) -> dict[str, Any]:
@@ -104,7 +110,9 @@ def obtain_model(
     model = replace(cast("Model", learned.model), scale=max(config.input_scales))
     job = job_with_model(config, plan.inputs, model, plan.contents)
     run.continue_with(job)
-    return job, {key: value for key, value in summary.items() if key == "registration_error"}
+    if "registration_error" in summary:
+        return job, {"registration_error": summary["registration_error"]}
+    return job, {}
 
 
 def check_coverage(running: JobRun, plan: SegmentPlan, summary: dict[str, Any]) -> None:
@@ -114,15 +122,22 @@ def check_coverage(running: JobRun, plan: SegmentPlan, summary: dict[str, Any]) 
         return
     if not running.entries and not summary["units"]["quarantined"]:
         # The inputs are archives of something else, or videos that end too soon.
-        late = f" from decode.start_s={config.decode.start_s:g} on" * bool(config.decode.start_s)
-        raise GwmError(f"There is no image or video in {config.images}{late}.")
+        time_range = f" from decode.start_s={config.decode.start_s:g} on" if config.decode.start_s else ""
+        raise GwmError(f"There is no image or video in {config.images}{time_range}.")
     if not summary["dataset"]["num_photographs"]:
         plan.roi.say_unused({entry.source for entry in running.entries})
 
 
 def validation_of(job: Job[SegmentConfig], entries: Sequence[ShardEntry]) -> dict[str, Any]:
     """Returns the saved validation results of the output folder, falling back on the model's if those still apply."""
-    of_model = read_validation(str(job.config.model))
-    has_lost = job.config.model == own_model(job.config) and not any(entry.is_video for entry in entries)
-    of_output = read_validation(job.output.url)
-    return of_model | of_output if "examples" in of_model else of_output or ({} if has_lost else of_model)
+    model_results = read_validation(str(job.config.model))
+    output_results = read_validation(job.output.url)
+    if "examples" in model_results:
+        return model_results | output_results
+    if output_results:
+        return output_results
+    # The results of a model that was trained on this output's videos do not apply once these are gone.
+    is_trained_here = job.config.model == own_model(job.config)
+    if is_trained_here and not any(entry.is_video for entry in entries):
+        return {}
+    return model_results

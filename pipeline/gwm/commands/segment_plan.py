@@ -37,9 +37,14 @@ if TYPE_CHECKING:
     from gwm.extras.adapt.plan import LearningPlan
 
 DEFAULT_CHUNK_IMAGES = SegmentConfig(images="", output="").chunk_images
-LARGE_CHUNK_IMAGES, MANY_IMAGES = 256, 20_000
+MANY_IMAGES = 20_000
+"""A job whose inputs begin with so many still images gets large chunks."""
+LARGE_CHUNK_IMAGES = 256
+"""The images of a large chunk, which saves the driver's overhead; also the most tiles of a chunk on a CPU."""
 TILED_CHUNK_IMAGES_ON_GPU = 128
+"""The images of a chunk with tiles on a GPU, which needs only seconds for them."""
 MAX_CHUNK_PIXELS = 2**26
+"""The most pixels of a chunk's images at the scale that their model chooses, so that they fit into memory."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,21 +79,25 @@ def plan_segment(config: SegmentConfig, inputs: JobInputs | None = None) -> Segm
     """Validates the config and the inputs, and returns the plan. Raises GwmError if the command cannot work."""
     inputs = JobInputs(config) if inputs is None else inputs
     check_refinement(config.refine)
-    kept_types, roi = inputs.kept_types(), RegionsOfInterest.given(config.decode)
+    kept_types = inputs.kept_types()
+    roi = RegionsOfInterest.given(config.decode)
     roi.check(inputs, config.decode, config.output)
-    begun = Dataset.found(config.output)
-    if begun is None:
+    existing = Dataset.found(config.output)
+    if existing is None:
         ownership.check_output(config.output, SIDE_FILES)
     if config.makes_model:
         ownership.check_output(own_model(config), ADAPTATION)
-    contents = _contents(config, inputs, begun)
-    model = _existing_model(config, inputs, has_served=begun is not None)
+    examples_sha256 = read_examples(config).digest
+    _check_examples_apply(config, inputs, existing, examples_sha256)
+    contents = _identifying_values(config, inputs, existing, examples_sha256)
+    model = _existing_model(config, inputs, has_served=existing is not None)
     job = job_with_model(config, inputs, model, contents)
-    job.check_output(inputs.root, unknown=() if model else decided_by_learning(job, begun))
+    undecided = () if model else decided_by_learning(job, existing)
+    job.check_output(inputs.root, unknown=undecided)
     check_files_of_inputs(job, inputs)
     learning = None if model else learning_plan(config, inputs, needs_flow="direct" not in contents)
-    start = learning.job.model if learning else model
-    check_finder(config, merges=lambda: start is not None and start.needs_anchors)
+    initial_model = learning.job.model if learning else model
+    check_finder(config, merges=lambda: initial_model is not None and initial_model.needs_anchors)
     return SegmentPlan(
         config=config,
         inputs=inputs,
@@ -106,16 +115,25 @@ def job_with_model(
     """Returns the masks job with the options that depend on its model. A command that trains one calls it again."""
     existing = read_record(config.output)
     if existing is None:
-        will_have_head = str(contents.get("examples_sha256")).startswith(OF_OBJECTS)
-        _check_model_has_scores(config, model, has_head=model.finds_instances if model else will_have_head)
+        # A model that is yet to be trained gets an instance head from examples of separate objects.
+        has_head = (
+            model.finds_instances if model else _are_examples_of_objects(contents.get("examples_sha256"))
+        )
+        _check_model_has_scores(config, model, has_head=has_head)
     if model and not model.capabilities.has_video_mode and not config.allows_head_on_frames:
         option = "fast_path" if config.fast_path else "refine.use_flow"
         raise GwmError(
             f"model={config.model} is {model.capabilities.name}, which looks at every frame: leave {option} out."
         )
     config = with_chosen_tiles(config, model, existing, inputs)
-    config = inputs.config = with_chunk_size(config, inputs, model)
+    config = with_chunk_size(config, inputs, model)
+    inputs.config = config
     return masks_job(config, inputs, model, contents)
+
+
+def _are_examples_of_objects(examples_digest: object) -> bool:
+    """Returns whether the examples with this digest, if any, mark separate objects rather than a foreground."""
+    return str(examples_digest).startswith(OF_OBJECTS)
 
 
 def _check_model_has_scores(config: SegmentConfig, model: Model | None, *, has_head: bool) -> None:
@@ -140,45 +158,61 @@ def with_chunk_size(config: SegmentConfig, inputs: JobInputs, model: Model | Non
     """
     if config.chunk_images != DEFAULT_CHUNK_IMAGES:
         return config
+    tiles = int(config.tiles or 1)
     if model and model.capabilities.own_scale:
-        side_px = model.downscaler(config.refine, int(config.tiles or 1)).side_px
-        if (fitting := MAX_CHUNK_PIXELS // side_px**2) < LARGE_CHUNK_IMAGES:
-            return replace(config, chunk_images=max(1, min(fitting, DEFAULT_CHUNK_IMAGES)))
-    elif (tiles := int(config.tiles or 1)) > 1:
+        side_px = model.downscaler(config.refine, tiles).side_px
+        num_fitting = MAX_CHUNK_PIXELS // side_px**2
+        if num_fitting < LARGE_CHUNK_IMAGES:
+            return replace(config, chunk_images=max(1, min(num_fitting, DEFAULT_CHUNK_IMAGES)))
+    elif tiles > 1:
         if with_devices(config).placement.segment_images.num_gpus:
             return replace(config, chunk_images=TILED_CHUNK_IMAGES_ON_GPU)
         return replace(config, chunk_images=min(DEFAULT_CHUNK_IMAGES, LARGE_CHUNK_IMAGES // tiles**2))
-    if begun := inputs.output:
-        is_large = begun.record.number("chunk_images") == LARGE_CHUNK_IMAGES
+    if existing := inputs.output:
+        is_large = existing.record.number("chunk_images") == LARGE_CHUNK_IMAGES
     else:
         is_large = inputs.has_only_images(MANY_IMAGES)
     return replace(config, chunk_images=LARGE_CHUNK_IMAGES) if is_large else config
 
 
-def _contents(config: SegmentConfig, inputs: JobInputs, begun: Dataset | None) -> dict[str, Scalar]:
-    """Returns extra values that identify the result: the examples' hash, and whether it trains per camera."""
-    examples_sha256 = read_examples(config).digest
+def _check_examples_apply(
+    config: SegmentConfig, inputs: JobInputs, existing: Dataset | None, examples_sha256: str | None
+) -> None:
+    """Raises GwmError if an earlier run learned from other examples; warns if they cannot affect the videos."""
     if config.makes_model:
-        check_examples(config, begun or Dataset.found(own_model(config)), examples_sha256)
-    has_boxes = str(examples_sha256).startswith(OF_OBJECTS)
-    if has_boxes and not config.allows_head_on_frames and begins_with_video(inputs):
+        check_examples(config, existing or Dataset.found(own_model(config)), examples_sha256)
+    has_objects = _are_examples_of_objects(examples_sha256)
+    if has_objects and not config.allows_head_on_frames and begins_with_video(inputs):
         option = "fast_path=true" if config.fast_path else "refine.use_flow=true"
         say(
             f"gwm: warning: examples= has no effect on videos, because with {option} their objects are parts of the "
             "foreground mask: leave that option out."
         )
-    contents: dict[str, Scalar] = {} if config.examples is None else {"examples_sha256": examples_sha256}
-    if begun.record.number("direct") if begun else trains_per_camera(config, inputs, own_model(config)):
+
+
+def _identifying_values(
+    config: SegmentConfig, inputs: JobInputs, existing: Dataset | None, examples_sha256: str | None
+) -> dict[str, Scalar]:
+    """Returns extra values that identify the result: the examples' hash, and `direct` if it trains per camera."""
+    contents: dict[str, Scalar] = {}
+    if config.examples is not None:
+        contents["examples_sha256"] = examples_sha256
+    if existing:
+        is_per_camera = bool(existing.record.number("direct"))
+    else:
+        is_per_camera = trains_per_camera(config, inputs, own_model(config))
+    if is_per_camera:
         contents["direct"] = True
     return contents
 
 
 def _existing_model(config: SegmentConfig, inputs: JobInputs, *, has_served: bool) -> Model | None:
     """Returns the given model, or the one that an earlier run trained; None if it has yet to be trained."""
-    if not config.makes_model:
-        url = model_folder(str(config.model), config.tracking, config.output)
-    elif storage.exists(storage.join(url := own_model(config), CONFIG_FILE)):
+    if config.makes_model:
+        url = own_model(config)
+        if not storage.exists(storage.join(url, CONFIG_FILE)):
+            return None
         check_learned(config, inputs)
     else:
-        return None
+        url = model_folder(str(config.model), config.tracking, config.output)
     return Model.open(url, config.input_scales, has_served=has_served)

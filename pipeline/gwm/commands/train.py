@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 from gwm.common.console import say
@@ -39,60 +39,110 @@ NOT_VALIDATED = (
 )
 
 
+@dataclass(frozen=True, kw_only=True)
+class TrainingResult:
+    """What the summary and the report say of a training."""
+
+    state: TrainingState
+    seconds: float
+    details: Mapping[str, Any]
+    """Further entries of the summary, such as validation scores and the number of workers."""
+    samples: Sequence[Sample]
+    """Validation images with their masks, for the report."""
+    found_no_objects: bool
+    """Whether an instance head was to be trained, and the model has none."""
+
+
 def train(config: TrainConfig) -> dict[str, Any]:
     """Trains a segmenter on a flow dataset; returns the summary. A rerun resumes from the last checkpoint."""
-    recorded = read_validation_images(config.output)
-    images, unusable = validation_images(config, recorded)
-    training = begin_training(replace(config, validation=config.validation or recorded))
-    if (data := training.job.config.validation) not in (None, recorded):
-        write_validation_images(training.job.output.url, str(data))
-    job, warnings = training.job, [unusable]
-    earlier = read_progress(job.output.url, "summary.json")
-    if earlier.get("steps") != job.config.num_steps:  # it describes the model before an extension
-        if "validation" in earlier and job.config.validation is None:
+    recorded_url = read_validation_images(config.output)
+    images, validation_warning = validation_images(config, recorded_url)
+    training = begin_training(replace(config, validation=config.validation or recorded_url))
+    job = training.job
+    if job.config.validation not in (None, recorded_url):
+        write_validation_images(job.output.url, str(job.config.validation))
+
+    warnings = [validation_warning]
+    earlier_summary = read_progress(job.output.url, "summary.json")
+    if earlier_summary.get("steps") != job.config.num_steps:  # it describes the model before an extension
+        if "validation" in earlier_summary and job.config.validation is None:
             warnings.append(NOT_VALIDATED)
-        earlier = {}
+        earlier_summary = {}
+
     if training.is_finished:
         # A run that was killed at its very end has left them.
         ownership.delete_temporary_files(job.output.url, layouts.TRAINING)
-        stored, samples = store_again(job, job.config.num_steps), list[Sample]()
-        model = Model.open(job.output.url)
-        scores = {"validation": earlier["validation"]} if "validation" in earlier else {}
-        if images:
-            with open_run(job, SharedOptions.of(config), Workload(is_small=lambda: True)) as run:
-                scores, samples = validation_scores(run, images, model)
-        workers: dict[str, Any] = {key: earlier[key] for key in ("engine", "num_workers") if key in earlier}
-        others = {"instance_head": model.finds_instances, **stored, **scores, **workers}
-        warnings += [NO_OBJECTS] * (NO_OBJECTS in str(earlier.get("warning")))
-        state = replace(published_state(job.output.url), fallbacks=earlier.get("fallbacks", []))
-        return summarise(training, state, 0.0, others, samples, warnings)
-
+        result = _store_and_score_again(config, training, images, earlier_summary)
+        return summarise(training, result, warnings)
     with open_run(job, SharedOptions.of(config), training.workload) as run:
-        began = time.monotonic()
-        state = train_segmenter(run, training)
-        model = Model.open(job.output.url)
-        stored = run.store_model(model, job.config.num_steps)
-        scores, samples = validation_scores(run, images, model) if images else ({}, [])
-        busy = of_training(state.history, on_gpu=bool(job.config.placement.train_worker.num_gpus))
-        run.logger.log_bottleneck(busy)
-        engine = engine_of("train", on_ray=uses_ray(training.workload, run.options.cluster))
-        workers = {"engine": engine, "num_workers": job.config.num_workers}
-        others = {"instance_head": model.finds_instances, **stored, **scores, **workers, **busy}
-        warnings += [NO_OBJECTS] * (training.trains_instances and not model.finds_instances)
-        return summarise(training, state, time.monotonic() - began, others, samples, warnings)
+        result = _train_and_score(run, training, images)
+        return summarise(training, result, warnings)
+
+
+def _train_and_score(run: Run, training: TrainingPlan, images: ValidationImages | None) -> TrainingResult:
+    """Takes a training's remaining steps, logs its model, and scores it on the validation images, if any."""
+    job = training.job
+    start_s = time.monotonic()
+    state = train_segmenter(run, training)
+    model = Model.open(job.output.url)
+    registration = run.store_model(model, job.config.num_steps)
+    scores: dict[str, Any] = {}
+    samples: list[Sample] = []
+    if images:
+        scores, samples = validation_scores(run, images, model)
+    bottleneck = of_training(state.history, on_gpu=bool(job.config.placement.train_worker.num_gpus))
+    run.logger.log_bottleneck(bottleneck)
+    engine = engine_of("train", on_ray=uses_ray(training.workload, run.options.cluster))
+    workers = {"engine": engine, "num_workers": job.config.num_workers}
+    return TrainingResult(
+        state=state,
+        details={"instance_head": model.finds_instances, **registration, **scores, **workers, **bottleneck},
+        samples=samples,
+        found_no_objects=training.trains_instances and not model.finds_instances,
+        seconds=time.monotonic() - start_s,
+    )
+
+
+def _store_and_score_again(
+    config: TrainConfig,
+    training: TrainingPlan,
+    images: ValidationImages | None,
+    earlier_summary: Mapping[str, Any],
+) -> TrainingResult:
+    """Logs and scores the model that an earlier run has finished. The rest of the result is that run's."""
+    job = training.job
+    registration = store_again(job, job.config.num_steps)
+    model = Model.open(job.output.url)
+    scores: dict[str, Any] = {}
+    samples: list[Sample] = []
+    if images:
+        with open_run(job, SharedOptions.of(config), Workload(is_small=lambda: True)) as run:
+            scores, samples = validation_scores(run, images, model)
+    elif "validation" in earlier_summary:
+        scores = {"validation": earlier_summary["validation"]}
+    workers = {key: earlier_summary[key] for key in ("engine", "num_workers") if key in earlier_summary}
+    return TrainingResult(
+        state=replace(published_state(job.output.url), fallbacks=earlier_summary.get("fallbacks", [])),
+        details={"instance_head": model.finds_instances, **registration, **scores, **workers},
+        samples=samples,
+        found_no_objects=NO_OBJECTS in str(earlier_summary.get("warning")),
+        seconds=0.0,
+    )
 
 
 def validation_images(config: TrainConfig, recorded: str | None) -> tuple[ValidationImages | None, str]:
     """Opens the given validation images, or else an earlier run's. If those fail, returns a warning instead."""
     if config.validation is not None:
         return ValidationImages.open(config.validation, config.classes), ""
-    classes, earlier = config.classes, read_progress(config.output, "summary.json").get("validation", {})
-    if not classes and "objects of other classes" in earlier.get("ignored", ()):
-        classes = tuple(earlier["classes"])
-    if classes and recorded is None:
-        return None, "classes has no effect without validation=FOLDER."
+    classes = config.classes
+    earlier_scores = read_progress(config.output, "summary.json").get("validation", {})
+    if not classes and "objects of other classes" in earlier_scores.get("ignored", ()):
+        classes = tuple(earlier_scores["classes"])  # the earlier run was limited to these
+    if recorded is None:
+        warning = "classes has no effect without validation=FOLDER." if classes else ""
+        return None, warning
     try:
-        return None if recorded is None else ValidationImages.open(recorded, classes), ""
+        return ValidationImages.open(recorded, classes), ""
     except GwmError as error:
         return None, (
             f"The validation images of an earlier run were not scored again, because {str(error).rstrip('.')}. Name "
@@ -109,26 +159,33 @@ def validation_scores(
     return {"validation": validated.scores}, validated.samples
 
 
-def summarise(
-    training: TrainingPlan,
-    state: TrainingState,
-    seconds: float,
-    others: Mapping[str, Any],
-    samples: Sequence[Sample] = (),
-    warnings: Sequence[str] = (),
-) -> dict[str, Any]:
+def summarise(training: TrainingPlan, result: TrainingResult, warnings: Sequence[str]) -> dict[str, Any]:
     """Writes a training's summary (steps, final loss, validation, warnings) and its report; returns the summary."""
     job = training.job
-    checked, comparison = read_validation(job.output.url), read_comparison(job.output.url)
-    no_gain = no_gain_warning(comparison, others.get("validation"))
-    record = read_instance_record(job.output.url) if others.get("instance_head") else None
-    warnings = divergence_warning(state.history), no_gain, record.warning() if record else "", *warnings
-    if any(warnings):
-        checked["warning"] = " ".join(filter(None, (*warnings, checked.get("warning"))))
+    state = result.state
+    checks = read_validation(job.output.url)
+    comparison = read_comparison(job.output.url)
+    instances = read_instance_record(job.output.url) if result.details.get("instance_head") else None
+    new_warnings = [
+        divergence_warning(state.history),
+        no_gain_warning(comparison, result.details.get("validation")),
+        instances.warning() if instances else "",
+        *warnings,
+        NO_OBJECTS if result.found_no_objects else "",
+    ]
+    if any(new_warnings):
+        all_warnings = [*new_warnings, checks.get("warning")]
+        checks["warning"] = " ".join(warning for warning in all_warnings if warning)
+    sections: dict[str, Any] = {}
+    if comparison:
+        sections["held_out"] = comparison.summary()
+    if instances:
+        sections["instances"] = instances.summary()
+    status = "skipped" if training.is_finished else "done"
     summary = write_summary(
         job,
-        counts={"skipped" if training.is_finished else "done": 1},
-        seconds={"total": seconds},
+        counts={status: 1},
+        seconds={"total": result.seconds},
         steps=job.config.num_steps,
         loss=state.history[-1].get("loss") if state.history else None,
         bad_batches=state.bad_batches,
@@ -136,13 +193,12 @@ def summarise(
         backbone=describe_backbone(training.segmenter),
         frames=training.flow.num_frames,
         fraction_read=training.fraction_read,
-        flows=[each.url for each in training.flow.datasets],
-        **({"held_out": comparison.summary()} if comparison else {}),
-        **({"instances": record.summary()} if record else {}),
-        **checked,
-        **others,
+        flows=[dataset.url for dataset in training.flow.datasets],
+        **sections,
+        **checks,
+        **result.details,
     )
-    if record and "objects" not in others.get("validation", {}):
+    if instances and "objects" not in result.details.get("validation", {}):
         say(f"gwm: {UNCHECKED}")
-    write_training_report(job.config, summary, comparison, state.history, samples)
+    write_training_report(job.config, summary, comparison, state.history, result.samples)
     return summary
