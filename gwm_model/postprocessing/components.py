@@ -12,6 +12,7 @@ MIN_AREA = 1e-3
 Labels = Int32[np.ndarray, "h w"]
 
 NUM_POINTS = 3
+"""The number of points inside an object that prompt a model such as SAM."""
 GRID = 256
 """`inner_points` subsamples a mask to about this many cells per side, because images have millions of pixels."""
 
@@ -39,12 +40,13 @@ def separate_objects(
 
 
 def main_parts(mask: Bool[np.ndarray, "H W"], share: float = 0.15) -> Bool[np.ndarray, "H W"]:
-    """Returns a mask without the components that have less than this share of its pixels."""
-    count, labels = cv2.connectedComponents(mask.view(np.uint8))
-    if count <= 2:
+    """Returns a mask without the components that have less than this share of its pixels. The largest always stays."""
+    num_labels, labels = cv2.connectedComponents(mask.view(np.uint8))
+    if num_labels <= 2:  # the background has one
         return mask
     areas = np.bincount(labels[mask])
-    return np.asarray((areas >= min(share * areas.sum(), areas.max()))[labels])
+    is_kept = areas >= min(share * areas.sum(), areas.max())
+    return np.asarray(is_kept[labels])
 
 
 def around(mask: Bool[np.ndarray, "H W"], margin_px: int = 0) -> tuple[slice, slice]:
@@ -60,13 +62,13 @@ def nearest_label(seeds: Int32[np.ndarray, "H W"]) -> Int32[np.ndarray, "H W"]:
     """Assigns each pixel the nearest nonzero label; returns all zeros if there is none."""
     if not seeds.any():
         return seeds
-    free = (seeds == 0).astype(np.uint8)
-    _, index = cv2.distanceTransformWithLabels(
-        free, cv2.DIST_L2, cv2.DIST_MASK_5, labelType=cv2.DIST_LABEL_PIXEL
+    unlabelled = (seeds == 0).astype(np.uint8)
+    _, nearest_seed = cv2.distanceTransformWithLabels(
+        unlabelled, cv2.DIST_L2, cv2.DIST_MASK_5, labelType=cv2.DIST_LABEL_PIXEL
     )
-    label_of = np.zeros(index.max() + 1, np.int32)
-    label_of[index[seeds > 0]] = seeds[seeds > 0]
-    return np.asarray(label_of[index], np.int32)
+    label_of_seed = np.zeros(nearest_seed.max() + 1, np.int32)
+    label_of_seed[nearest_seed[seeds > 0]] = seeds[seeds > 0]
+    return np.asarray(label_of_seed[nearest_seed], np.int32)
 
 
 def inner_points(mask: Bool[np.ndarray, "H W"]) -> list[tuple[int, int]]:
@@ -76,17 +78,17 @@ def inner_points(mask: Bool[np.ndarray, "H W"]) -> list[tuple[int, int]]:
     before. So they spread over the object, but not into its thin parts, where a mask may be wrong.
     """
     step = 1 + max(mask.shape) // GRID
-    start = int(mask[0].argmax()) % step  # so that the grid meets the object
-    inside = mask[::step, start::step]
-    edged = np.pad(inside, 1).astype(np.uint8)  # the image's border is an edge, too
-    depth = cv2.distanceTransform(edged, cv2.DIST_L2, cv2.DIST_MASK_PRECISE)[1:-1, 1:-1][inside]
-    places = np.argwhere(inside)
-    points = [places[depth.argmax()]]
-    apart = np.full(len(places), np.inf)
+    first_column = int(mask[0].argmax()) % step  # so that the grid meets the object
+    inside = mask[::step, first_column::step]
+    padded = np.pad(inside, 1).astype(np.uint8)  # the image's border is an edge, too
+    depth = cv2.distanceTransform(padded, cv2.DIST_L2, cv2.DIST_MASK_PRECISE)[1:-1, 1:-1][inside]
+    candidates = np.argwhere(inside)
+    points = [candidates[depth.argmax()]]
+    distance_to_points = np.full(len(candidates), np.inf)
     while len(points) < NUM_POINTS:
-        apart = np.minimum(apart, np.linalg.norm(places - points[-1], axis=1))
-        points.append(places[(depth * apart).argmax()])
-    return [(int(x) * step + start, int(y) * step) for y, x in points]
+        distance_to_points = np.minimum(distance_to_points, np.linalg.norm(candidates - points[-1], axis=1))
+        points.append(candidates[(depth * distance_to_points).argmax()])
+    return [(int(x) * step + first_column, int(y) * step) for y, x in points]
 
 
 def iou(mask: Any, other: Any, *, both_empty: float = 1.0) -> float:

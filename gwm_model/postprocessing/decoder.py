@@ -29,8 +29,15 @@ from gwm_model.cores import on_device
 from gwm_model.images import batches_by_key
 from gwm_model.memory import in_halves
 from gwm_model.networks.small_unet import SmallUNet
-from gwm_model.postprocessing.colour_cut import ALL_STEPS, BINS, RAREST, SPREAD
-from gwm_model.postprocessing.pieces import whole_lead, without_minor_pieces
+from gwm_model.postprocessing.colour_cut import (
+    ALL_STEPS,
+    BINS,
+    MAX_CONTRAST,
+    PROBABILITY_MARGIN,
+    RAREST,
+    SPREAD,
+)
+from gwm_model.postprocessing.pieces import rounded_margin, without_minor_pieces
 from gwm_model.postprocessing.upsampling import guided_upsample
 
 Images = Float[Tensor, "B 3 H W"]
@@ -39,11 +46,21 @@ Plane = Float[Tensor, "B 1 H W"]
 
 WEIGHTS_FILE = Path(__file__).with_name("decoder.safetensors")
 WIDTHS = (16, 24, 32, 48)
-LEAST_SIDE_PX = 2 ** len(WIDTHS) + 1
+"""The U-Net's channels at each of its scales."""
+MIN_SIDE_PX = 2 ** len(WIDTHS) + 1
 """Smallest side of the U-Net's input: one exported graph cannot serve both a 1-cell deepest map and larger ones."""
 CUT_STEPS = 6
+"""The number of primal-dual steps, each of which has its own learned step sizes."""
 DOUBTFUL_LOGIT = 1.7
 """Logits beyond this magnitude weigh far more in the cut, so that colours and neighbours cannot flip the pixel."""
+MAX_INPUT_LOGIT = 4.5
+"""The U-Net sees logits up to this magnitude, as it did in its training."""
+CUT_LOGIT = 3.0
+"""The logit of a pixel that the cut gives wholly to the object; its negative stands for the background."""
+MIN_CERTAINTY = 0.1
+"""A logit's magnitude counts as at least this, so that no refined probability is exactly one half."""
+MAX_CERTAINTY = 2.0
+"""From this magnitude of the logit on, the refined probability is the mean of the guided one and the mask."""
 
 
 class MaskRefiner(nn.Module):
@@ -55,6 +72,7 @@ class MaskRefiner(nn.Module):
         self.log_weights = nn.Parameter(torch.tensor([2.0, 20.0, 1.0, 14.0, 1.0]).log())
         """Logs of the cut's weights: logit, its excess over DOUBTFUL_LOGIT, colour odds, edge cost, contrast decay."""
         self.log_step_sizes = nn.Parameter(torch.tensor([[6.0, 0.036]] * CUT_STEPS).log())
+        """Logs of the sizes of each dual and primal step."""
 
     def forward(
         self,
@@ -69,52 +87,83 @@ class MaskRefiner(nn.Module):
     def refined(
         self, images: Images, coarse: Float[Tensor, "B h w"], guided: Plane, config: RefineConfig
     ) -> Float[Tensor, "B H W"]:
-        """Runs the steps after the guided filter, whose result is `guided`."""
-        lead = _smoothed(self.logits(images, coarse, guided)) if config.runs("colour_cut") else 8 * guided - 4
-        mask = without_minor_pieces(lead > 0, guided, config)
+        """Cuts and cleans the mask of `guided`, the guided filter's result; returns the refined probability."""
+        runs_cut = config.runs("colour_cut")
+        # Without the cut, a linear function stands in for the logits: it is 0 at one half too.
+        logits = _smoothed(self.logits(images, coarse, guided)) if runs_cut else 8 * guided - 4
+        mask = without_minor_pieces(logits > 0, guided, config)
+        margin = guided - (~mask).float()  # positive exactly in the mask
         # Nearer to one half along the edges, so that these are no stairs when they are enlarged.
-        return (0.5 + (guided - (~mask).float()) * lead.abs().clamp(0.1, 2.0) / 4)[:, 0]
+        margin = margin * logits.abs().clamp(MIN_CERTAINTY, MAX_CERTAINTY) / (2 * MAX_CERTAINTY)
+        return (0.5 + margin)[:, 0]
 
     def logits(self, images: Images, coarse: Float[Tensor, "B h w"], guided: Plane) -> Plane:
         """Returns the mask's logits after the graph cut; `guided` is the probability upsampled by `enlarged`."""
-        logits, odds = (guided / (1 - guided)).log(), _colour_odds(images, guided)
-        change = self._change(torch.cat([images, logits.clamp(-4.5, 4.5), odds], 1), coarse)
-        logits = logits + change[:, :1]
-        own, excess, colours, cost, contrast = self.log_weights.exp()
-        unary = own * logits + excess * (logits - logits.clamp(-DOUBTFUL_LOGIT, DOUBTFUL_LOGIT))
-        unary = unary + colours * (1 + change[:, 1:]) * odds
+        logits = (guided / (1 - guided)).log()
+        colour_odds = _colour_odds(images, guided)
+        corrections = self._corrections(
+            torch.cat([images, logits.clamp(-MAX_INPUT_LOGIT, MAX_INPUT_LOGIT), colour_odds], 1), coarse
+        )
+        logits = logits + corrections[:, :1]
+        logit_weight, excess_weight, colour_weight, edge_cost, contrast_decay = self.log_weights.exp()
+        unary = logit_weight * logits
+        unary = unary + excess_weight * (logits - logits.clamp(-DOUBTFUL_LOGIT, DOUBTFUL_LOGIT))
+        unary = unary + colour_weight * (1 + corrections[:, 1:]) * colour_odds
         return self._cut(
-            logits.sigmoid(), unary, [cost * (-contrast * each).exp() for each in _contrasts(images)]
+            mask=logits.sigmoid(),
+            unary=unary,
+            costs=[edge_cost * (-contrast_decay * contrast).exp() for contrast in _contrasts(images)],
         )
 
-    def _change(
+    def _corrections(
         self, maps: Float[Tensor, "B 5 H W"], coarse: Float[Tensor, "B h w"]
     ) -> Float[Tensor, "B 2 H W"]:
-        """Runs the U-Net at half size; returns its corrections to the mask logits and to the colour term's weight."""
-        images, logits, odds = torch.split(_halved(maps, maps), [3, 1, 1], 1)
-        prior = _halved(coarse[:, None], maps)
+        """Runs the U-Net at half size; returns its corrections to the mask logits and to the colour term's weight.
+
+        The channels of `maps` are the image's three, the mask's logits and the colours' log-odds.
+        """
+        images, logits, colour_odds = torch.split(_at_unet_size(maps, maps), [3, 1, 1], 1)
+        prior = _at_unet_size(coarse[:, None], maps)
+        # All cues are centred, and of similar ranges. The shipped weights were trained with these factors.
         cues = torch.cat(
-            [4 * images - 2, logits / 2, odds / 3, 4 * prior - 2, (1.5 * logits + odds / 1.5).tanh()], 1
+            [
+                4 * images - 2,
+                logits / 2,
+                colour_odds / 3,
+                4 * prior - 2,
+                (1.5 * logits + colour_odds / 1.5).tanh(),  # a first guess from network and colours together
+            ],
+            1,
         )
         if not torch.compiler.is_exporting():  # a graph would keep the example's shape as a condition
             cues = cues.contiguous(memory_format=torch.channels_last)
-        with torch.autocast(maps.device.type, torch.bfloat16) if self.training else nullcontext():
-            change = self.network(cues)
-        return F.interpolate(F.pixel_shuffle(change.float().contiguous(), 2), maps.shape[2:], mode="bilinear")
+        precision = torch.autocast(maps.device.type, torch.bfloat16) if self.training else nullcontext()
+        with precision:
+            corrections = self.network(cues)
+        # A cell's eight channels are the two corrections of its 2 x 2 pixels.
+        corrections = F.pixel_shuffle(corrections.float().contiguous(), 2)
+        return F.interpolate(corrections, maps.shape[2:], mode="bilinear")
 
     def _cut(self, mask: Plane, unary: Plane, costs: list[Tensor]) -> Plane:
-        """Runs a few primal-dual steps of the relaxed graph cut, starting from `mask`; returns logits."""
-        bounds = [(-each, each) for each in costs]
-        flows = [torch.zeros_like(each) for each in costs]
-        ahead = mask
-        for dual, primal in self.log_step_sizes.exp():
-            pushed = zip(flows, _differences(dual * ahead), bounds, strict=True)
-            flows = down, right = [(flow + push).clamp(*bound) for flow, push, bound in pushed]
-            pull = unary + down[:, :, 1:] - down[:, :, :-1] + right[..., 1:] - right[..., :-1]
-            moved = mask + primal * pull
-            before, mask = mask, moved.clamp(0, 1)
-            ahead = torch.lerp(before, mask, 2.0)
-        logits: Tensor = 6 * moved - 3
+        """Runs a few primal-dual steps of the relaxed graph cut, starting from `mask`; returns logits.
+
+        `costs` are those of separating vertical neighbours, and horizontal ones.
+        """
+        down_bounds, right_bounds = [(-cost, cost) for cost in costs]
+        down, right = [torch.zeros_like(cost) for cost in costs]  # the flows along these edges
+        extrapolated = mask
+        for dual_step, primal_step in self.log_step_sizes.exp():
+            # More flows along an edge whose pixels disagree, up to the edge's cost.
+            down_change, right_change = _differences(dual_step * extrapolated)
+            down = (down + down_change).clamp(*down_bounds)
+            right = (right + right_change).clamp(*right_bounds)
+            # A pixel follows its unary term and the divergence of the flows.
+            gradient = unary + down[:, :, 1:] - down[:, :, :-1] + right[..., 1:] - right[..., :-1]
+            unclamped = mask + primal_step * gradient
+            previous = mask
+            mask = unclamped.clamp(0, 1)
+            extrapolated = torch.lerp(previous, mask, 2.0)
+        logits: Tensor = 2 * CUT_LOGIT * unclamped - CUT_LOGIT
         return logits
 
 
@@ -136,46 +185,65 @@ def decoded(
     """Runs the mask refiner on images of any shapes; returns probabilities on the device of the coarse ones."""
     if not coarse:
         return []
-    device, decoder = coarse[0].device, load_decoder(coarse[0].device)
+    device = coarse[0].device
+    refiner = load_decoder(device)
 
     @torch.inference_mode()
-    def forward(indices: Tensor) -> dict[int, Tensor]:
-        some = indices.tolist()
-        pixels = torch.from_numpy(np.stack([images[index] for index in some])).to(device)
-        scaled, priors, guided = pixels.float().contiguous() / 255, [], []
-        # Only these first steps depend on the coarse grid, which is finer where a crop has refined it.
-        for _, places in groupby(range(len(some)), lambda place: coarse[some[place]].shape):
-            alike = [*places]
-            own = torch.stack([coarse[some[place]] for place in alike])
-            priors.append(_halved(own[:, None], scaled)[:, 0])
-            guided.append(enlarged(scaled[alike[0] : alike[-1] + 1], own, config))
-        probabilities = decoder.refined(scaled, torch.cat(priors), torch.cat(guided), config)
-        return dict(zip(some, probabilities, strict=True))
+    def refine(batch: Tensor) -> dict[int, Tensor]:
+        indices = batch.tolist()
+        pixels = torch.from_numpy(np.stack([images[index] for index in indices])).to(device)
+        probabilities = _refine_batch(refiner, pixels, [coarse[index] for index in indices], config)
+        return dict(zip(indices, probabilities, strict=True))
 
+    def refine_within_memory(batch: Tensor) -> list[dict[int, Tensor]]:
+        return list(in_halves(batch, refine))
+
+    # A batch has images of one shape, in the order of their coarse grids.
     by_grid = sorted(range(len(images)), key=lambda index: coarse[index].shape)
     shapes = {index: images[index].shape for index in by_grid}
-    batches = [torch.tensor(some, device="cpu") for some in batches_by_key(shapes, batch_size)]
-    made = dict[int, Tensor]()
-    for halves in on_device(device, lambda batch: [*in_halves(batch, forward)], batches):
-        for half in halves:
-            made |= half
-    return [made[index] for index in range(len(coarse))]
+    batches = [torch.tensor(indices, device="cpu") for indices in batches_by_key(shapes, batch_size)]
+    refined: dict[int, Tensor] = {}
+    for parts in on_device(device, refine_within_memory, batches):
+        for part in parts:
+            refined |= part
+    return [refined[index] for index in range(len(coarse))]
+
+
+def _refine_batch(
+    refiner: MaskRefiner,
+    pixels: UInt8[Tensor, "B 3 H W"],
+    coarse: Sequence[Float[Tensor, "h w"]],
+    config: RefineConfig,
+) -> Float[Tensor, "B H W"]:
+    """Runs the mask refiner on images of one size, whose coarse probabilities may be on different grids."""
+    images = pixels.float().contiguous() / 255
+    priors = []
+    guided = []
+    start = 0
+    # Only these first steps depend on the coarse grid, which is finer where a crop has refined it.
+    for _, group in groupby(coarse, lambda probability: probability.shape):
+        same_grid = torch.stack(list(group))
+        stop = start + len(same_grid)
+        priors.append(_at_unet_size(same_grid[:, None], images)[:, 0])
+        guided.append(enlarged(images[start:stop], same_grid, config))
+        start = stop
+    return refiner.refined(images, torch.cat(priors), torch.cat(guided), config)
 
 
 def enlarged(images: Images, coarse: Float[Tensor, "B h w"], config: RefineConfig = ALL_STEPS) -> Plane:
     """Upsamples the probability to the images' size with the guided filter, clamped away from 0 and 1."""
-    return guided_upsample(coarse[:, None], images, config).clamp(1e-3, 1 - 1e-3)
+    return guided_upsample(coarse[:, None], images, config).clamp(PROBABILITY_MARGIN, 1 - PROBABILITY_MARGIN)
 
 
-def _halved(maps: Float[Tensor, "B C h w"], images: Tensor) -> Float[Tensor, "B C i j"]:
+def _at_unet_size(maps: Float[Tensor, "B C h w"], images: Tensor) -> Float[Tensor, "B C i j"]:
     """Resizes maps to the size at which the U-Net sees these images."""
-    half = [torch.sym_max(side // 2, LEAST_SIDE_PX) for side in images.shape[2:]]
+    half = [torch.sym_max(side // 2, MIN_SIDE_PX) for side in images.shape[2:]]
     return F.interpolate(maps, half, mode="bilinear")
 
 
 def _smoothed(logits: Plane) -> Plane:
     """Blurs logits with a 3x3 kernel, because the few steps of the cut leave frayed edges."""
-    padded = F.pad(logits.clamp(-3.0, 3.0), (1, 1, 1, 1), mode="replicate")
+    padded = F.pad(logits.clamp(-CUT_LOGIT, CUT_LOGIT), (1, 1, 1, 1), mode="replicate")
     rows = padded[:, :, :-2] + 2 * padded[:, :, 1:-1] + padded[:, :, 2:]
     return (rows[..., :-2] + 2 * rows[..., 1:-1] + rows[..., 2:]) / 16
 
@@ -191,23 +259,35 @@ def _differences(maps: Float[Tensor, "B C H W"]) -> list[Tensor]:
 
 def _contrasts(images: Images) -> list[Tensor]:
     """Returns the squared colour differences of neighbouring pixels, divided by their mean over the image."""
-    squares = [each.square().sum(1, keepdim=True) for each in _differences(images)]
-    usual = (squares[0].mean((2, 3), keepdim=True) + squares[1].mean((2, 3), keepdim=True)) / 2
-    return [(each / usual.clamp_min(255**-2)).clamp_max(10) for each in squares]
+    vertical, horizontal = [difference.square().sum(1, keepdim=True) for difference in _differences(images)]
+    mean = (vertical.mean((2, 3), keepdim=True) + horizontal.mean((2, 3), keepdim=True)) / 2
+    min_mean = 255**-2  # one level of grey, squared
+    return [
+        (squares / mean.clamp_min(min_mean)).clamp_max(MAX_CONTRAST) for squares in (vertical, horizontal)
+    ]
 
 
 def _colour_odds(images: Images, probability: Plane) -> Plane:
     """Returns each pixel's log-odds from colour histograms of object and background, weighted by confidence."""
-    steps = (images * (255.5 / 256 * BINS)).floor()
-    bins = ((steps[:, 0] * BINS + steps[:, 1]) * BINS + steps[:, 2]).long().flatten(1)
-    lead = whole_lead(probability).flatten(1)
-    empty = lead.new_zeros(images.shape[0], BINS**3)
-    counts = torch.stack([empty.scatter_add(1, bins, side.relu()) for side in (lead, -lead)], 1)
-    levels = torch.arange(BINS, device=images.device)
-    apart = (levels[:, None] - levels).abs()
-    spill = (apart == 0) * (1 - 2 * SPREAD) + (apart == 1) * SPREAD
-    for _ in range(3):
-        counts = (counts.reshape(-1, BINS**2, BINS) @ spill).mT
+    levels = (images * (255.5 / 256 * BINS)).floor()
+    bins = ((levels[:, 0] * BINS + levels[:, 1]) * BINS + levels[:, 2]).long().flatten(1)
+    margin = rounded_margin(probability).flatten(1)
+    empty = margin.new_zeros(images.shape[0], BINS**3)
+    # Pixels with a positive margin count for the object, and the others for the background.
+    counts = torch.stack([empty.scatter_add(1, bins, weights.relu()) for weights in (margin, -margin)], 1)
+    smoothing = _bin_smoothing(images.device)
+    for _ in range(3):  # each turn smooths the last colour axis, and moves it to the front
+        counts = (counts.reshape(-1, BINS**2, BINS) @ smoothing).mT
     counts = counts.reshape(-1, 2, BINS**3)
-    logs = (counts / (counts.sum(2, keepdim=True) + 1) + RAREST).log()
-    return (logs[:, 0] - logs[:, 1]).gather(1, bins).view_as(probability)
+    log_frequencies = (counts / (counts.sum(2, keepdim=True) + 1) + RAREST).log()
+    bin_odds = log_frequencies[:, 0] - log_frequencies[:, 1]
+    return bin_odds.gather(1, bins).view_as(probability)
+
+
+def _bin_smoothing(device: torch.device) -> Float[Tensor, "BINS BINS"]:
+    """Returns the matrix that spills the fraction SPREAD of a histogram's bin into each of its two neighbours."""
+    bins = torch.arange(BINS, device=device)
+    distance = (bins[:, None] - bins).abs()
+    diagonal = (distance == 0) * (1 - 2 * SPREAD)
+    beside_diagonal = (distance == 1) * SPREAD
+    return diagonal + beside_diagonal

@@ -32,17 +32,27 @@ def minimum_cut(
     """
     from scipy.sparse import csr_array  # commands that draw no mask need not wait for it
 
-    count, nodes = len(edges.costs), edges.pairs.ravel().astype(np.int32)
-    rows, shape = np.arange(0, 2 * count + 1, 2, dtype=np.int32), (count, len(unary))
-    signs, costs = np.tile(np.array([1, -1], np.float32), count), edges.costs.repeat(2)
-    step = (1 / (np.bincount(nodes, costs, len(unary)) + 1e-3)).astype(np.float32)
-    differences = csr_array((signs / 2, nodes, rows), shape)
-    outflow = csr_array((signs * costs, nodes, rows), shape).T.tocsr()
-    side = ahead = initial
-    flow = np.zeros(count, np.float32)  # as a fraction of what each edge bears
+    # Both sparse matrices are built with a row for each edge, which has entries of opposite signs at its two nodes.
+    num_edges = len(edges.costs)
+    shape = num_edges, len(unary)
+    nodes = edges.pairs.ravel().astype(np.int32)
+    row_starts = np.arange(0, 2 * num_edges + 1, 2, dtype=np.int32)
+    signs = np.tile(np.array([1, -1], np.float32), num_edges)
+    costs = edges.costs.repeat(2)
+    differences = csr_array((signs / 2, nodes, row_starts), shape)
+    outflow = csr_array((signs * costs, nodes, row_starts), shape).T.tocsr()
+    cost_at_node = np.bincount(nodes, costs, len(unary))
+    step_sizes = (1 / (cost_at_node + 1e-3)).astype(np.float32)  # finite for a node without edges, too
+
+    side = initial
+    extrapolated = initial
+    flow = np.zeros(num_edges, np.float32)  # as a fraction of what each edge bears
     for _ in range(STEPS):
-        flow += differences @ ahead
+        # The dual step: more flows along an edge whose nodes disagree.
+        flow += differences @ extrapolated
         flow.clip(-1, 1, out=flow)
-        before, side = side, (side + step * (unary - outflow @ flow)).clip(0, 1)
-        ahead = 2 * side - before
+        # The primal step: a node follows the part of its unary term that does not flow away.
+        previous = side
+        side = (side + step_sizes * (unary - outflow @ flow)).clip(0, 1)
+        extrapolated = 2 * side - previous
     return side > 0.5

@@ -10,6 +10,7 @@ the pixel (Forte, ICIP 2021).
 Both are fitted on a downscaled image, and applied to the edge at full size. This module needs only NumPy and OpenCV.
 """
 
+import math
 from dataclasses import dataclass
 
 import cv2
@@ -46,9 +47,10 @@ class Edge:
     scale: tuple[float, float]
     """Height and width of the downscaled image, as fractions of the full image's."""
     picture: Pixels
+    """The downscaled image, with colours from 0 to 255."""
     soft: Float[np.ndarray, "h w"]
     """The opacity at the size of the downscaled image."""
-    functions: Float[np.ndarray, "h w 4"]
+    coefficients: Float[np.ndarray, "h w 4"]
     """Linear functions from a pixel's colour to its opacity: slopes and offset."""
 
     @classmethod
@@ -56,49 +58,61 @@ class Edge:
         """Finds a mask's edge, and fits opacity to colour there in the downscaled image."""
         height, width = downscaled_size(*mask.shape)
         picture = resize_image(image, height, width).astype(np.float32)
-        fraction = resize_map(mask, (height, width))
-        hard = (fraction > 0.5).astype(np.float32)
+        hard_mask = (resize_map(mask, (height, width)) > 0.5).astype(np.float32)
         reach = max(1, round(EDGE_SHARE * max(height, width)))
-        functions = _fitted(picture / 255, hard, reach)
-        around = window_mean(hard, reach)
-        is_edge = (around > 0) & (around < 1)
-        soft = np.where(is_edge, _applied(functions, picture), hard)
-        whole = cv2.resize(is_edge.astype(np.uint8), mask.shape[::-1], interpolation=cv2.INTER_NEAREST)
-        rows, columns = np.nonzero(whole)
+        coefficients = _fit_coefficients(picture / 255, hard_mask, reach)
+        mean_mask = window_mean(hard_mask, reach)
+        is_edge = (mean_mask > 0) & (mean_mask < 1)
+        soft = np.where(is_edge, _opacity_of(coefficients, picture), hard_mask)
+        full_size_edge = cv2.resize(
+            is_edge.astype(np.uint8), mask.shape[::-1], interpolation=cv2.INTER_NEAREST
+        )
+        rows, columns = np.nonzero(full_size_edge)
         scale = height / mask.shape[0], width / mask.shape[1]
-        return cls(rows, columns, scale, picture, soft, functions)
+        return cls(rows, columns, scale, picture, soft, coefficients)
 
     def opacity(self, pixels: Pixels) -> Float[np.ndarray, " N"]:
         """Returns the opacity of the edge's pixels at full resolution, given their colours."""
-        return _applied(self.sampled(self.functions), pixels)
+        return _opacity_of(self.sampled(self.coefficients), pixels)
 
     def sampled(self, maps: Float[np.ndarray, "h w C"]) -> Float[np.ndarray, "N C"]:
         """Samples downscaled maps of at most four channels at the edge's pixels, bilinearly."""
-        shape = -(-len(self.rows) // ROW_PX), ROW_PX
-        x, y = (
-            np.resize((places + 0.5) * scale - 0.5, shape).astype(np.float32)
-            for places, scale in ((self.columns, self.scale[1]), (self.rows, self.scale[0]))
-        )
-        found = cv2.remap(maps, x, y, cv2.INTER_LINEAR, borderMode=cv2.BORDER_REPLICATE)
-        return np.asarray(found.reshape(-1, maps.shape[2])[: len(self.rows)])
+        num_pixels = len(self.rows)
+        folded_shape = math.ceil(num_pixels / ROW_PX), ROW_PX
+        scale_y, scale_x = self.scale
+        x = np.resize((self.columns + 0.5) * scale_x - 0.5, folded_shape).astype(np.float32)
+        y = np.resize((self.rows + 0.5) * scale_y - 0.5, folded_shape).astype(np.float32)
+        samples = cv2.remap(maps, x, y, cv2.INTER_LINEAR, borderMode=cv2.BORDER_REPLICATE)
+        return np.asarray(samples.reshape(-1, maps.shape[2])[:num_pixels])
 
 
-def _fitted(colours: Pixels, hard: Float[np.ndarray, "h w"], reach: int) -> Float[np.ndarray, "h w 4"]:
+def _fit_coefficients(
+    colours: Pixels, hard_mask: Float[np.ndarray, "h w"], reach: int
+) -> Float[np.ndarray, "h w 4"]:
     """Returns the guided filter's coefficients: per pixel, the mean linear fit of mask to colour in nearby windows."""
-    mean, fraction = window_mean(colours, reach), window_mean(hard, reach)
-    functions = np.dstack([np.zeros_like(colours), fraction])
-    where = (fraction > 0) & (fraction < 1)  # elsewhere, the mask has one value
-    squares = window_mean(np.einsum("hwi,hwj->hwij", colours, colours).reshape(*hard.shape, 9), reach)[where]
-    variance = squares.reshape(-1, 3, 3) - np.einsum("ni,nj->nij", mean[where], mean[where])
-    covariance = window_mean(colours * hard[..., None], reach)[where] - mean[where] * fraction[where][:, None]
+    mean_mask = window_mean(hard_mask, reach)
+    coefficients = np.dstack([np.zeros_like(colours), mean_mask])
+    is_edge = (mean_mask > 0) & (mean_mask < 1)  # elsewhere, the mask has one value
+
+    def mean_at_edge(maps: Float[np.ndarray, "h w C"]) -> Float[np.ndarray, "N C"]:
+        return np.asarray(window_mean(maps, reach)[is_edge])
+
+    coverage = mean_mask[is_edge]
+    mean_colour = mean_at_edge(colours)
+    second_moments = mean_at_edge(np.einsum("hwi,hwj->hwij", colours, colours).reshape(*hard_mask.shape, 9))
+    variance = second_moments.reshape(-1, 3, 3) - np.einsum("ni,nj->nij", mean_colour, mean_colour)
+    covariance = mean_at_edge(colours * hard_mask[..., None]) - mean_colour * coverage[:, None]
     slopes = np.linalg.solve(variance + EPSILON * np.eye(3, dtype=np.float32), covariance[..., None])[..., 0]
-    functions[where] = np.column_stack([slopes, fraction[where] - (slopes * mean[where]).sum(1)])
-    return window_mean(functions, reach)
+    offsets = coverage - (slopes * mean_colour).sum(1)
+    coefficients[is_edge] = np.column_stack([slopes, offsets])
+    return window_mean(coefficients, reach)
 
 
-def _applied(functions: Float[np.ndarray, "... 4"], pixels: Pixels) -> Float[np.ndarray, "..."]:
+def _opacity_of(coefficients: Float[np.ndarray, "... 4"], pixels: Pixels) -> Float[np.ndarray, "..."]:
     """Applies the fitted linear functions to colours in 0..255; returns the opacity."""
-    opacity = (functions[..., :3] * pixels).sum(-1) / 255 + functions[..., 3]
+    slopes = coefficients[..., :3]
+    offsets = coefficients[..., 3]
+    opacity = (slopes * pixels).sum(-1) / 255 + offsets
     return np.asarray(opacity.clip(0, 1), np.float32)
 
 

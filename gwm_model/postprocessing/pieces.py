@@ -11,6 +11,9 @@ from gwm_model.postprocessing.colour_cut import FAINT, PINHOLE, SPECK, SURE
 CELL_PX = 3
 """Components are found among cells of this size, so pixels that lie closer count as connected."""
 ROUNDS = 5
+"""How often touching components are joined. The number is fixed, so that an exported graph needs no loop."""
+JUMPS_PER_ROUND = 4
+"""How often in a round each cell takes its label's label, which halves the chain to its component's last cell."""
 
 
 def without_minor_pieces(
@@ -19,41 +22,47 @@ def without_minor_pieces(
     """Fills tiny holes, and removes components that are far smaller or far less confident than the main one."""
     if not (config.runs("remove_specks") or config.runs("remove_faint_components")):
         return mask
-    inside, lead = mask.float(), whole_lead(probability)
-    labels, totals = _components(torch.cat([inside, inside * (probability > SURE), inside * lead], 1))
-    area, certainty = totals[:, 0], totals[:, 1] / totals[:, 0].clamp_min(1)
+    inside = mask.float()
+    margin = rounded_margin(probability)
+    labels, totals = _component_sums(torch.cat([inside, inside * (probability > SURE), inside * margin], 1))
+    area = totals[:, 0]
+    confidence = totals[:, 1] / totals[:, 0].clamp_min(1)  # the fraction of sure pixels
     is_kept = area > 0
     if config.runs("remove_faint_components"):
-        is_kept = is_kept & (certainty >= FAINT * certainty.gather(1, totals[:, 2].argmax(1, keepdim=True)))
+        main_component = totals[:, 2].argmax(1, keepdim=True)
+        is_kept = is_kept & (confidence >= FAINT * confidence.gather(1, main_component))
     if not config.runs("remove_specks"):
-        return mask & _spread(is_kept, labels, mask)
-    kept = mask & _spread(is_kept & (area >= SPECK * area.amax(1, keepdim=True)), labels, mask)
-    holes, sizes = _components((~kept).float())
-    return kept | _spread(
-        (sizes[:, 0] > 0) & (sizes[:, 0] < PINHOLE * area.sum(1, keepdim=True)), holes, mask
-    )
+        return mask & _pixels_of(is_kept, labels, mask)
+
+    is_kept = is_kept & (area >= SPECK * area.amax(1, keepdim=True))
+    kept = mask & _pixels_of(is_kept, labels, mask)
+    hole_labels, hole_area = _component_sums((~kept).float())
+    is_pinhole = (hole_area[:, 0] > 0) & (hole_area[:, 0] < PINHOLE * area.sum(1, keepdim=True))
+    return kept | _pixels_of(is_pinhole, hole_labels, mask)
 
 
-def whole_lead(probability: Float[Tensor, "*B"]) -> Float[Tensor, "*B"]:
+def rounded_margin(probability: Float[Tensor, "*B"]) -> Float[Tensor, "*B"]:
     """Returns 64 * (probability - 0.5), rounded to whole numbers so that a GPU's sums do not depend on their order."""
     return (64 * probability - 32).round()
 
 
-def _components(maps: Float[Tensor, "B C H W"]) -> tuple[Int64[Tensor, "B h w"], Float[Tensor, "B C N"]]:
+def _component_sums(maps: Float[Tensor, "B C H W"]) -> tuple[Int64[Tensor, "B h w"], Float[Tensor, "B C N"]]:
     """Finds connected components of the first map on a coarser grid; returns labels and each map's sum per label."""
-    cells = _sums(maps)
-    labels, values = component_labels(cells[:, 0] > 0), cells.flatten(2)
+    cells = _cell_sums(maps)
+    labels = component_labels(cells[:, 0] > 0)
+    values = cells.flatten(2)
     totals = torch.zeros_like(values).scatter_add(2, labels[:, None].expand_as(values), values)
     return labels.view_as(cells[:, 0]), totals
 
 
-def _spread(
+def _pixels_of(
     chosen: Bool[Tensor, "B N"], labels: Int64[Tensor, "B h w"], like: Tensor
 ) -> Bool[Tensor, "B 1 H W"]:
     """Returns a mask, at the size of `like`, of the pixels whose component is chosen."""
     cells = chosen.float().gather(1, labels.flatten(1)).view_as(labels)[:, None]
     # Enlarging and cropping would tie an exported graph to the example's remainders.
-    rows, columns = (torch.arange(side, device=like.device) // CELL_PX for side in like.shape[2:])
+    rows = torch.arange(like.shape[2], device=like.device) // CELL_PX
+    columns = torch.arange(like.shape[3], device=like.device) // CELL_PX
     return cells.index_select(3, columns).index_select(2, rows) > 0.5
 
 
@@ -65,16 +74,21 @@ def component_labels(mask: Bool[Tensor, "B h w"]) -> Int64[Tensor, "B N"]:
     inside = mask.flatten(1)
     labels = torch.arange(inside.shape[1], device=mask.device).expand_as(inside)
     for _ in range(ROUNDS):
-        near = F.pad((labels * inside).float().view_as(mask), (1, 1, 1, 1))
-        near = torch.maximum(torch.maximum(near[:, :-2], near[:, 1:-1]), near[:, 2:])
-        near = torch.maximum(torch.maximum(near[..., :-2], near[..., 1:-1]), near[..., 2:])
-        labels = labels.scatter_reduce(1, labels, near.flatten(1).long() * inside, "amax")
-        for _ in range(4):
+        highest_nearby = _max_of_3x3((labels * inside).float().view_as(mask))
+        labels = labels.scatter_reduce(1, labels, highest_nearby.flatten(1).long() * inside, "amax")
+        for _ in range(JUMPS_PER_ROUND):
             labels = labels.gather(1, labels)
     return labels
 
 
-def _sums(maps: Float[Tensor, "B C H W"]) -> Float[Tensor, "B C h w"]:
+def _max_of_3x3(maps: Float[Tensor, "B h w"]) -> Float[Tensor, "B h w"]:
+    """Returns the maximum of each cell and its eight neighbours, with zeros beyond the border."""
+    maps = F.pad(maps, (1, 1, 1, 1))
+    maps = torch.maximum(torch.maximum(maps[:, :-2], maps[:, 1:-1]), maps[:, 2:])
+    return torch.maximum(torch.maximum(maps[..., :-2], maps[..., 1:-1]), maps[..., 2:])
+
+
+def _cell_sums(maps: Float[Tensor, "B C H W"]) -> Float[Tensor, "B C h w"]:
     """Sums each map over cells of CELL_PX by CELL_PX pixels."""
     ones = maps.new_ones(maps.shape[1], 1, CELL_PX, CELL_PX)
     return F.conv2d(F.pad(maps, (0, CELL_PX - 1, 0, CELL_PX - 1)), ones, stride=CELL_PX, groups=maps.shape[1])

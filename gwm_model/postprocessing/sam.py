@@ -22,22 +22,35 @@ from gwm_model.networks.dinov2 import MEAN, STD
 from gwm_model.networks.hub import HUB_FILE, hub_file
 from gwm_model.postprocessing.boxes import Boxes, padded
 from gwm_model.postprocessing.boxes import size as size_of
+from gwm_model.postprocessing.colour_cut import PROBABILITY_MARGIN
 from gwm_model.postprocessing.components import inner_points, iou, main_parts
 
 REPOSITORY = "facebook/sam2.1-hiera-tiny"
 REVISION = "de431c4043854a71d8101e17995dfe596bf101a5"
-SIDE_PX, QUICK_SIDE_PX = 1024, 512
-"""The input size at which SAM was trained, and one that takes a fifth of the time and suffices for crops."""
+SIDE_PX = 1024
+"""The input size at which SAM was trained."""
+QUICK_SIDE_PX = 512
+"""An input size that takes a fifth of the time, and suffices for crops."""
+FEATURE_STRIDES_PX = (4, 8, 16)
+"""The strides of the image encoder's feature maps. Prompts are embedded on the last one."""
 PROMPTS_AT_ONCE = {"cpu": 4, "cuda": 64}
 """The decoder copies the image's embedding for each prompt."""
-OBJECTS_ACROSS, BOX_MARGIN = 20, 0.4
-"""A crop is at most this many usual objects wide; a mask may leave its box by this share of the box's size."""
-SMALLEST_PIECE = 0.02
+OBJECTS_ACROSS = 20
+"""A crop is as wide as this many objects of the median size, so that SAM sees small objects enlarged."""
+MIN_CROP_PX = 64
+"""The least side of a crop, however small its objects are."""
+MAX_CROP_GROWTH = 1.3
+"""A crop grows by up to this factor if it then spans the image's width or height, which saves a second crop."""
+BOX_MARGIN = 0.4
+"""A mask may leave its box by this share of the box's size."""
+MIN_REDRAWN_SHARE = 0.02
 """A component that is a smaller fraction of the mask than this is not redrawn."""
-SAME_PIECE = 0.7
+MIN_REDRAWN_IOU = 0.7
 """Minimum IoU of a redrawn component with the original; below it, SAM has segmented another object."""
-OWN_WEIGHT = 0.3
+PRIOR_WEIGHT = 0.3
 """Weight of gwm's logits when they are added to SAM's; they decide where SAM is unsure."""
+PRIOR_MARGIN = 0.02
+"""These logits are taken of probabilities at least this far from 0 and 1, so that they cannot overrule a sure SAM."""
 
 Box = tuple[float, float, float, float]
 """Left, top, right and bottom, as fractions of the image's width and height."""
@@ -84,14 +97,17 @@ class Sam:
             raise ValueError(
                 f"{REPOSITORY} is not in the Hugging Face cache, and cannot be downloaded: {first_line(error)}."
             ) from error
-        self._device, self.side_px = device, side_px
-        self._model.backbone_feature_sizes = [[side_px // stride] * 2 for stride in (4, 8, 16)]
-        self._model.prompt_encoder.image_embedding_size = (side_px // 16,) * 2
+        self._device = device
+        self.side_px = side_px
+        feature_sizes = [[side_px // stride, side_px // stride] for stride in FEATURE_STRIDES_PX]
+        self._model.backbone_feature_sizes = feature_sizes
+        self._model.prompt_encoder.image_embedding_size = tuple(feature_sizes[-1])
         self._model.prompt_encoder.input_image_size = side_px
 
     def to(self, device: str) -> "Sam":
         """Moves the model to a device, and returns it."""
-        self._model, self._device = self._model.to(device), device
+        self._model = self._model.to(device)
+        self._device = device
         return self
 
     @torch.inference_mode()
@@ -109,20 +125,24 @@ class Sam:
         """Returns the logits of SAM's three candidate masks for a prompt, the likeliest first."""
         prompt = {} if box is None else {"input_boxes": self.side_px * torch.tensor([[box]])}
         if clicks:
-            prompt["input_points"] = self.side_px * torch.tensor([[[click[:2] for click in clicks]]])
-            prompt["input_labels"] = torch.tensor([[[int(click[2]) for click in clicks]]])
+            points = [(x, y) for x, y, _ in clicks]
+            labels = [int(is_on_object) for _, _, is_on_object in clicks]
+            prompt["input_points"] = self.side_px * torch.tensor([[points]])
+            prompt["input_labels"] = torch.tensor([[labels]])
         prompt = {name: value.to(self._device) for name, value in prompt.items()}
-        found = self._model(image_embeddings=embedding, multimask_output=True, **prompt)
-        logits = found.pred_masks[0, 0][found.iou_scores[0, 0].argsort(descending=True)]
+        output = self._model(image_embeddings=embedding, multimask_output=True, **prompt)
+        likeliest_first = output.iou_scores[0, 0].argsort(descending=True)
+        logits = output.pred_masks[0, 0][likeliest_first]
         return F.interpolate(logits[None].float(), tuple(size_px), mode="bilinear")[0].cpu().numpy()
 
     @torch.inference_mode()
     def decode(self, embedding: list[Tensor], prompts: Float[np.ndarray, "N P"]) -> Offers:
         """Returns SAM's three masks for each of a few clicks (x, y) or boxes, given as fractions of the image."""
-        given = torch.from_numpy(self.side_px * prompts.astype(np.float32)).to(self._device)[None]
-        prompt = {"input_boxes": given} if prompts.shape[1] == 4 else {"input_points": given[:, :, None]}
-        found = self._model(image_embeddings=embedding, multimask_output=True, **prompt)
-        return found.pred_masks[0].float().cpu().numpy(), found.iou_scores[0].float().cpu().numpy()
+        prompts_px = torch.from_numpy(self.side_px * prompts.astype(np.float32)).to(self._device)[None]
+        are_boxes = prompts.shape[1] == 4
+        prompt = {"input_boxes": prompts_px} if are_boxes else {"input_points": prompts_px[:, :, None]}
+        output = self._model(image_embeddings=embedding, multimask_output=True, **prompt)
+        return output.pred_masks[0].float().cpu().numpy(), output.iou_scores[0].float().cpu().numpy()
 
     def each_offer(self, embedding: list[Tensor], prompts: Float[np.ndarray, "N P"]) -> Iterator[Offers]:
         """Yields the masks of any number of clicks or boxes, prompt by prompt."""
@@ -132,67 +152,92 @@ class Sam:
 
     def outlines(self, image: Image, boxes: Boxes) -> list[Outline]:
         """Outlines the object in each box, given as fractions of the image. Small ones are seen in crops."""
-        found, size = dict[int, Outline](), np.array(image.shape[1::-1] * 2)
-        for crop, own in _crops_around(boxes * size, size[:2]):
-            start, sides = np.tile(crop[:2], 2), np.tile(crop[2:] - crop[:2], 2)
-            embedding = self.embed(image[crop[1] : crop[3], crop[0] : crop[2]])
-            prompts = (boxes[own] * size - start) / sides
-            for index, box, offers in zip(own, prompts, self.each_offer(embedding, prompts), strict=True):
+        height, width = image.shape[:2]
+        image_scale = np.array([width, height, width, height])
+        boxes_px = boxes * image_scale
+        outlines: dict[int, Outline] = {}
+        for crop, indices in _crops_around(boxes_px, np.array([width, height])):
+            left, top, right, bottom = crop
+            embedding = self.embed(image[top:bottom, left:right])
+            crop_origin = np.tile([left, top], 2)
+            crop_scale = np.tile([right - left, bottom - top], 2)
+            prompts = (boxes_px[indices] - crop_origin) / crop_scale
+            for index, box, offers in zip(indices, prompts, self.each_offer(embedding, prompts), strict=True):
                 outline = outline_in(box, offers)
-                found[index] = outline._replace(window=(start + outline.window * sides) / size)
-        return [found[index] for index in range(len(boxes))]
+                window_px = crop_origin + outline.window * crop_scale
+                outlines[index] = outline._replace(window=window_px / image_scale)
+        return [outlines[index] for index in range(len(boxes))]
 
     def redraw(self, probability: Float[np.ndarray, "H W"], image: Image) -> Float[np.ndarray, "H W"]:
         """Redraws each large component with SAM; returns the mean of the given probability and the new mask."""
         mask = probability > 0.5
         if not mask.any():
             return probability
-        embedding, redrawn = self.embed(image), np.zeros_like(mask)
-        own = OWN_WEIGHT * torch.from_numpy(probability).logit(eps=0.02).numpy()
+        embedding = self.embed(image)
+        prior = PRIOR_WEIGHT * torch.from_numpy(probability).logit(eps=PRIOR_MARGIN).numpy()
+        redrawn = np.zeros_like(mask)
         count, labels = cv2.connectedComponents(mask.astype(np.uint8))
         for number in range(1, count):
-            piece = labels == number
-            if piece.sum() >= SMALLEST_PIECE * mask.sum():
-                logits = self._closest(embedding, piece)
-                piece = logits + own > 0 if iou(logits > 0, piece) >= SAME_PIECE else piece
-            redrawn |= piece
-        return np.asarray((probability.clip(1e-3, 1 - 1e-3) + redrawn) / 2, np.float32)
+            component = labels == number
+            if component.sum() >= MIN_REDRAWN_SHARE * mask.sum():
+                logits = self._most_similar_mask(embedding, component)
+                if iou(logits > 0, component) >= MIN_REDRAWN_IOU:
+                    component = logits + prior > 0
+            redrawn |= component
+        bounded = probability.clip(PROBABILITY_MARGIN, 1 - PROBABILITY_MARGIN)
+        return np.asarray((bounded + redrawn) / 2, np.float32)
 
-    def _closest(self, embedding: list[Tensor], piece: Bool[np.ndarray, "H W"]) -> Float[np.ndarray, "H W"]:
+    def _most_similar_mask(
+        self, embedding: list[Tensor], component: Bool[np.ndarray, "H W"]
+    ) -> Float[np.ndarray, "H W"]:
         """Prompts SAM with a component's box, with and without points; returns the logits of the mask most like it."""
-        (rows, columns), (x, y, width, height) = piece.shape, cv2.boundingRect(piece.astype(np.uint8))
+        rows, columns = component.shape
+        x, y, width, height = cv2.boundingRect(component.astype(np.uint8))
         box = x / columns, y / rows, (x + width) / columns, (y + height) / rows
-        points = inner_points(piece[y : y + height, x : x + width])
+        points = inner_points(component[y : y + height, x : x + width])
         clicks = [((x + right) / columns, (y + down) / rows, True) for right, down in points]
         offers = [
-            *self.offers(embedding, piece.shape, box),
-            *self.offers(embedding, piece.shape, box, clicks),
+            *self.offers(embedding, component.shape, box),
+            *self.offers(embedding, component.shape, box, clicks),
         ]
-        return np.asarray(max(offers, key=lambda offer: iou(offer > 0, piece)))
+        return np.asarray(max(offers, key=lambda offer: iou(offer > 0, component)))
 
 
 def outline_in(box: Boxes, offers: Offers) -> Outline:
     """Cuts the likeliest of a box's masks to the surroundings of that box, and removes its specks."""
-    logits, quality = offers[0][offers[1].argmax()], float(offers[1].max())
-    near = padded(box, BOX_MARGIN) * len(logits) + [-1, -1, 2, 2]
-    left, top, right, bottom = edges = near.astype(int).clip(0, len(logits))
-    own = logits[top:bottom, left:right]
-    return Outline(np.where(main_parts(own > 0), own, -abs(own)), edges / len(logits), quality)
+    candidates, expected_ious = offers
+    logits = candidates[expected_ious.argmax()]
+    num_cells = len(logits)
+    # One more cell on each side, and another where the edge is to be rounded up.
+    surroundings = padded(box, BOX_MARGIN) * num_cells + [-1, -1, 2, 2]
+    window = surroundings.astype(int).clip(0, num_cells)
+    left, top, right, bottom = window
+    logits = logits[top:bottom, left:right]
+    without_specks = np.where(main_parts(logits > 0), logits, -abs(logits))
+    return Outline(without_specks, window / num_cells, float(expected_ious.max()))
 
 
 def _crops_around(boxes: Boxes, size_px: np.ndarray) -> Iterator[tuple[np.ndarray, list[int]]]:
     """Covers boxes with a few crops of an image of this width and height; yields each with the boxes that it holds."""
-    near, left = padded(boxes, BOX_MARGIN).clip(0, np.tile(size_px, 2)), np.ones(len(boxes), np.bool_)
-    while left.any():
-        first = near[left][near[left, :2].sum(1).argmin()]
-        side = max(OBJECTS_ACROSS * np.median(size_of(boxes[left])), *(first[2:] - first[:2] + 2), 64)
-        sides = np.where(1.3 * side > size_px, size_px, np.ceil(side))
-        start = np.maximum(np.floor(near[left, :2].min(0)), np.ceil(first[2:]) - sides).clip(
-            0, size_px - sides
-        )
-        own = left & (near[:, :2] >= start).all(1) & (near[:, 2:] <= start + sides).all(1)
-        left &= ~own
-        yield np.r_[start, start + sides].astype(int), np.flatnonzero(own).tolist()
+    surroundings = padded(boxes, BOX_MARGIN).clip(0, np.tile(size_px, 2))
+    starts = surroundings[:, :2]
+    ends = surroundings[:, 2:]
+    is_uncovered = np.ones(len(boxes), np.bool_)
+    while is_uncovered.any():
+        # The next crop must hold the uncovered box that is nearest to the top left corner.
+        uncovered = np.flatnonzero(is_uncovered)
+        first = uncovered[starts[uncovered].sum(1).argmin()]
+        needed_side = (ends[first] - starts[first] + 2).max()  # with a pixel for rounding at each end
+        usual_side = OBJECTS_ACROSS * np.median(size_of(boxes[uncovered]))
+        side = max(usual_side, needed_side, MIN_CROP_PX)
+        crop_size = np.where(MAX_CROP_GROWTH * side > size_px, size_px, np.ceil(side))
+        # It starts where the uncovered boxes do, unless it would then end before that box.
+        crop_start = np.maximum(np.floor(starts[uncovered].min(0)), np.ceil(ends[first]) - crop_size)
+        crop_start = crop_start.clip(0, size_px - crop_size)
+        crop_end = crop_start + crop_size
+        is_in_crop = is_uncovered & (starts >= crop_start).all(1) & (ends <= crop_end).all(1)
+        is_uncovered &= ~is_in_crop
+        yield np.concatenate([crop_start, crop_end]).astype(int), np.flatnonzero(is_in_crop).tolist()
 
 
 def load_sam(device: str = "cpu", side_px: int = SIDE_PX) -> Sam:

@@ -25,10 +25,16 @@ CRF_STEPS = 10
 """Steps of mean-field inference."""
 CRF_SIDE_PX = 427
 """Longest side of the grid on which the CRF is solved, half of DAVIS 480p; the reaches below are in its pixels."""
-NEAR_REACH_PX, NEAR_WEIGHT = 1.0, 3.0
-"""Reach and weight of the kernel that joins pixels by their position alone."""
-COLOUR_REACH_PX, COLOUR_REACH_LEVELS, COLOUR_WEIGHT = 67.0, 3.0, 4.0
-"""Reach in position, reach in colour (0 to 255) and weight of the kernel that joins pixels by position and colour."""
+NEAR_REACH_PX = 1.0
+"""The standard deviation of the CRF's smoothness kernel, which joins pixels by their position alone."""
+NEAR_WEIGHT = 3.0
+"""The weight of the smoothness kernel."""
+COLOUR_REACH_PX = 67.0
+"""The standard deviation in position of the CRF's appearance kernel, which joins pixels by position and colour."""
+COLOUR_REACH_LEVELS = 3.0
+"""The standard deviation in colour (0 to 255) of the appearance kernel."""
+COLOUR_WEIGHT = 4.0
+"""The weight of the appearance kernel."""
 MIN_PROBABILITY = 1e-5
 """Lower bound on probabilities, so that the CRF's unary energy (their negative logarithm) is finite."""
 
@@ -47,8 +53,9 @@ def upsample(
     if config.method == "none":
         return F.interpolate(masks[None], image.shape[:2], mode="bilinear")[0]
     guide = torch.from_numpy(np.stack(cv2.split(image)))[None].float().div_(255)
-    is_crf = config.method == "crf"
-    return (crf_upsample(masks[None], guide) if is_crf else guided_upsample(masks[None], guide, config))[0]
+    if config.method == "crf":
+        return crf_upsample(masks[None], guide)[0]
+    return guided_upsample(masks[None], guide, config)[0]
 
 
 def guided_upsample(
@@ -61,11 +68,12 @@ def guided_upsample(
     and keeps constants, so that masks that sum to 1 still do; a value may lie a little outside [0, 1].
     """
     guide = F.interpolate(images, masks.shape[-2:], mode="bilinear", antialias=True)
-    at_pixels = F.interpolate(
-        local_models(masks, guide, config).flatten(1, 2), images.shape[-2:], mode="bilinear"
-    )
-    at_pixels = at_pixels.view(*masks.shape[:2], 4, *images.shape[-2:])
-    return (at_pixels[:, :, :3] * images[:, None]).sum(2) + at_pixels[:, :, 3]
+    models = local_models(masks, guide, config).flatten(1, 2)
+    models = F.interpolate(models, images.shape[-2:], mode="bilinear")
+    models = models.view(*masks.shape[:2], 4, *images.shape[-2:])
+    colour_term = (models[:, :, :3] * images[:, None]).sum(2)
+    offsets = models[:, :, 3]
+    return colour_term + offsets
 
 
 def local_models(
@@ -73,9 +81,10 @@ def local_models(
 ) -> Float[Tensor, "B K 4 h w"]:
     """Returns the guided filter's linear function of the colour in each cell: three slopes and an offset."""
     radius = config.radius_cells
-    mean_guide, mean_mask = _window_mean(guide, radius), _window_mean(masks, radius)
-    variance = _window_mean(_products(guide, guide), radius) - _products(mean_guide, mean_guide)
-    covariance = _window_mean(_products(masks, guide), radius) - _products(mean_mask, mean_guide)
+    mean_guide = _window_mean(guide, radius)
+    mean_mask = _window_mean(masks, radius)
+    variance = _window_mean(_outer_products(guide, guide), radius) - _outer_products(mean_guide, mean_guide)
+    covariance = _window_mean(_outer_products(masks, guide), radius) - _outer_products(mean_mask, mean_guide)
     slope = torch.einsum("bijhw,bkjhw->bkihw", _inverse(variance, config.epsilon), covariance)
     offset = mean_mask - (slope * mean_guide[:, None]).sum(2)
     return _window_mean(torch.cat([slope, offset[:, :, None]], dim=2), radius)
@@ -88,13 +97,17 @@ def _window_mean(maps: Float[Tensor, "B *C h w"], radius: int) -> Float[Tensor, 
 
 def _window_sum(maps: Float[Tensor, "*C h w"], radius: int) -> Float[Tensor, "*C h w"]:
     """Sums over square windows, with the same rounding as `avg_pool2d`, which a CPU does not vectorise."""
-    (height, width), padded, sums = maps.shape[-2:], F.pad(maps, [radius] * 4), torch.zeros_like(maps)
+    height, width = maps.shape[-2:]
+    padded = F.pad(maps, [radius] * 4)
+    sums = torch.zeros_like(maps)
     for top, left in product(range(2 * radius + 1), repeat=2):
         sums += padded[..., top : top + height, left : left + width]
     return sums
 
 
-def _products(left: Float[Tensor, "B K h w"], right: Float[Tensor, "B C h w"]) -> Float[Tensor, "B K C h w"]:
+def _outer_products(
+    left: Float[Tensor, "B K h w"], right: Float[Tensor, "B C h w"]
+) -> Float[Tensor, "B K C h w"]:
     """Returns the per-pixel outer product of two maps' channels."""
     return left[:, :, None] * right[:, None]
 
@@ -104,8 +117,9 @@ def _inverse(variance: Float[Tensor, "B 3 3 h w"], epsilon: float) -> Float[Tens
     matrix = variance + epsilon * torch.eye(3, device=variance.device)[:, :, None, None]
     first, second, third = matrix.unbind(1)
     cofactors = [
-        torch.linalg.cross(left, right, dim=1)
-        for left, right in ((second, third), (third, first), (first, second))
+        torch.linalg.cross(second, third, dim=1),
+        torch.linalg.cross(third, first, dim=1),
+        torch.linalg.cross(first, second, dim=1),
     ]
     determinant = (first * cofactors[0]).sum(1)
     inverse: Tensor = torch.stack(cofactors, 1) / determinant[:, None, None]
@@ -122,16 +136,17 @@ def crf_upsample(
     pydensecrf is not installed.
     """
     size = downscaled_size(images.shape[2], images.shape[3], CRF_SIDE_PX)
-    grounds = F.interpolate(images, size, mode="bilinear", antialias=True).permute(0, 2, 3, 1)
-    colours = (255 * grounds).round().clamp(0, 255).to(torch.uint8).cpu().numpy()
+    small_images = F.interpolate(images, size, mode="bilinear", antialias=True).permute(0, 2, 3, 1)
+    colours = (255 * small_images).round().clamp(0, 255).to(torch.uint8).cpu().numpy()
     priors = F.interpolate(masks, size, mode="bilinear").cpu().numpy()
-    marginals = np.stack([_marginals(*each) for each in zip(priors, colours, strict=True)])
+    marginals = np.stack([_marginals(prior, image) for prior, image in zip(priors, colours, strict=True)])
     return F.interpolate(torch.from_numpy(marginals).to(masks), images.shape[-2:], mode="bilinear")
 
 
 def _marginals(
     prior: Float[np.ndarray, "K h w"], colours: UInt8[np.ndarray, "h w 3"]
 ) -> Float[np.ndarray, "K h w"]:
+    """Solves the CRF of one image, given the network's probabilities; returns each region's probability per pixel."""
     from pydensecrf.densecrf import DenseCRF2D
 
     regions, height, width = prior.shape
