@@ -4,6 +4,7 @@ A connected component of motion can be a heap of animals or a part of one, and a
 prompted with clicks into the motion, and later with the head's own boxes, which adds the objects at rest.
 """
 
+import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -80,6 +81,10 @@ class SamLabelSettings:
     min_part_cover: float = 0.7
     min_whole_fill: float = 0.35
     """A mask is the whole of some parts if it covers that much of each, and they fill this much of it."""
+    max_gap_share: float = 0.25
+    min_waist_share: float = 0.5
+    """On a plain ground, SAM also offers masks of several neighbours. So the two largest parts must meet, with a gap and
+    a waist of these shares of the thinner one's width. Smaller parts may lie apart, as hair does from a jacket."""
 
 
 SAM_LABELS = SamLabelSettings()
@@ -208,17 +213,12 @@ class CropLabeller:
 
     def are_parts_of_one(self, masks: Sequence[Bool[np.ndarray, "h w"]]) -> bool:
         """Whether a click into one of these objects also gets a mask of them all, as for a jacket and its trousers."""
-        union = np.any(masks, 0)
-        height, width = union.shape
+        height, width = masks[0].shape
         clicks = np.array([_deepest_pixel(mask) for mask in masks]) / (width, height)
         offered = (
             cv2.resize(each, (width, height)) > 0 for logits, _ in self._prompt(clicks) for each in logits
         )
-        return any(
-            min(whole[mask].mean() for mask in masks) > SAM_LABELS.min_part_cover
-            and union[whole].mean() > SAM_LABELS.min_whole_fill
-            for whole in offered
-        )
+        return any(is_whole_of(whole, masks) for whole in offered)
 
     def _prompt(self, prompts: np.ndarray) -> Iterator[Offers]:
         """Yields SAM's three masks for each click or box."""
@@ -267,6 +267,19 @@ class CropLabeller:
             return 0.0
         surroundings = _dilated(mask, SAM_LABELS.surroundings_cells) & ~mask
         return float(score + SAM_LABELS.still_surroundings_weight * (1 - self._moving[surroundings].mean()))
+
+
+def is_whole_of(whole: Bool[np.ndarray, "h w"], parts: Sequence[Bool[np.ndarray, "h w"]]) -> bool:
+    """Whether a mask covers some parts and not much more, and joins the two largest without a gap or a waist."""
+    if min(whole[part].mean() for part in parts) <= SAM_LABELS.min_part_cover:
+        return False
+    if np.any(parts, 0)[whole].mean() <= SAM_LABELS.min_whole_fill:
+        return False
+    first, second = sorted(parts, key=np.count_nonzero)[-2:]
+    half_width = min(_depths(first).max(), _depths(second).max())
+    joined = whole & _dilated(first | second, math.ceil(SAM_LABELS.max_gap_share * half_width))
+    cores = split_components(_depths(joined) > SAM_LABELS.min_waist_share * half_width, 0)
+    return bool(np.intersect1d(cores[first], cores[second]).any())
 
 
 def labels_for_scoring(crop: Crop, moving: Outlines) -> Outlines:
