@@ -47,6 +47,7 @@ class _Boxes(nn.Module):
 def export_compact_onnx(detector: CompactDetector) -> bytes:
     """Returns the graph from `image`, uint8 RGB [H, W, 3], to OUTPUTS. ImportError without onnx and onnxscript."""
     import onnx
+    import torchvision  # noqa: F401  # the exporter knows only the operators that are registered when it starts
 
     from gwm_model.extras.onnx_resizing import resizing_graph
 

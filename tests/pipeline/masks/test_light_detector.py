@@ -1,5 +1,7 @@
 """`gwm segment` with a light detector sees what `gwm.load` sees, and tracks a video without decoding it again."""
 
+import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 
@@ -39,6 +41,18 @@ def model(tmp_path: Path) -> Path:
         folder
     )
     return folder
+
+
+def test_a_process_that_has_not_imported_torchvision_exports_the_detector(
+    model: Path, tmp_path: Path
+) -> None:
+    import onnxruntime
+
+    graph = tmp_path / "detector.onnx"
+    subprocess.run([sys.executable, "-m", "gwm", "export", model, graph], check=True)
+    image = np.random.default_rng(0).integers(0, 255, (48, 64, 3), np.uint8)
+    boxes, confidences = onnxruntime.InferenceSession(graph).run(None, {"image": image})
+    assert len(boxes) == len(confidences) > 0
 
 
 @pytest.mark.usefixtures("without_ray")
