@@ -121,11 +121,12 @@ def _store_and_score_again(
     elif "validation" in earlier_summary:
         scores = {"validation": earlier_summary["validation"]}
     workers = {key: earlier_summary[key] for key in ("engine", "num_workers") if key in earlier_summary}
+    has_sought_objects = read_instance_record(job.output.url) is not None
     return TrainingResult(
         state=replace(published_state(job.output.url), fallbacks=earlier_summary.get("fallbacks", [])),
         details={"instance_head": model.finds_instances, **registration, **scores, **workers},
         samples=samples,
-        found_no_objects=NO_OBJECTS in str(earlier_summary.get("warning")),
+        found_no_objects=has_sought_objects and not model.finds_instances,
         seconds=0.0,
     )
 

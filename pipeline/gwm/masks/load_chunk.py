@@ -105,8 +105,8 @@ class ChunkLoader:
         if spec.needs_anchors and not chunk.as_stills:
             window = chunk.video, chunk.window_start
             if window != self._window:
-                self._window = window
                 self._chunks = self._load_window(chunk, spec)
+                self._window = window
             loaded = self._chunks[start]
         else:
             loaded = self._load_frames(chunk, spec, range(start, start + len(chunk.frame_index)))
