@@ -83,8 +83,8 @@ class SamLabelSettings:
     """A mask is the whole of some parts if it covers that much of each, and they fill this much of it."""
     max_gap_share: float = 0.25
     min_waist_share: float = 0.5
-    """On a plain ground, SAM also offers masks of several neighbours. So the two largest parts must meet, with a gap and
-    a waist of these shares of the thinner one's width. Smaller parts may lie apart, as hair does from a jacket."""
+    """On a plain ground, SAM also offers masks of several neighbours. So the two largest parts must meet, with a gap
+    and a waist of these shares of the thinner one's width. Smaller parts, such as hair, may lie apart."""
 
 
 SAM_LABELS = SamLabelSettings()

@@ -78,6 +78,7 @@ def test_without_usable_objects_training_says_so_and_the_foreground_model_is_the
     summary = train(config := replace(trained, output=str(tmp_path / "model")))
     assert not summary["instance_head"]
     assert instances.NO_OBJECTS in summary["warning"]
+    assert instances.NO_OBJECTS in train(config)["warning"]
     assert not weights(config, of_head=True)
     torch.testing.assert_close(
         weights(config, of_head=False), weights(trained, of_head=False), rtol=0, atol=0
