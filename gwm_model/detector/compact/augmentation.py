@@ -65,7 +65,10 @@ def random_crop(piece: Piece, side_px: int, target: int | None, random: np.rando
 
 
 def randomly_mirrored(crop: LabelledImage, random: np.random.Generator) -> LabelledImage:
-    """Mirrors half of all crops. A mirror image may be of another class, as a left hand is of a right one."""
+    """Mirrors half of all crops. A mirror image may be of another class, as a left hand is of a right one.
+
+    So a mirrored crop teaches boxes and masks, but no class.
+    """
     if random.random() >= 0.5:
         return crop
     crop = replace(crop, classes=np.full_like(crop.classes, UNKNOWN_CLASS))

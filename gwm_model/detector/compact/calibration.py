@@ -94,6 +94,9 @@ def threshold_from_examples(
     From the middle of that range, it goes halfway to the threshold at which the inputs have as many objects an image as
     the examples. That one is no more than a hint, because the examples may be emptier or fuller than the inputs.
 
+    The unseen examples alone would not do: where they show only one to four objects, their threshold can give a count
+    that is more than 50 % too high.
+
     Args:
         unseen: the examples that were left out at first, with the objects that the network found in them then.
         learned: all examples, with the objects of the final network.

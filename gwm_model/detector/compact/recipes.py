@@ -19,7 +19,7 @@ class Recipe:
     backbone: str
     """The pretrained weights, as timm names them."""
     channels: int
-    """The width of the feature pyramid."""
+    """The width of the feature pyramid. In short trainings, the light network scores lower with 64 than with 32."""
     margin_px: int
     """The context around a window. It covers the receptive field, so that windows change no result."""
     embedded_stage: int

@@ -27,7 +27,8 @@ class SamplingSettings:
     example_share: float = 0.5
     """The share of a few examples. Many get more."""
     example_share_with_classes: float = 0.75
-    """The teacher knows no classes, and doubts the objects of a rare one. Its labels would teach them low scores."""
+    """The teacher knows no classes, and doubts the objects of a rare one. Its labels would teach them low scores.
+    With half of the crops, the blood cells lose 6 points of mean AP50."""
     aimed_share: float = 0.7
     """These crops are aimed at an object, and at each class equally often. The others lie anywhere."""
     pasted_share: float = 0.3

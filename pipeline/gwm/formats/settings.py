@@ -52,7 +52,8 @@ class OutputSettings:
     writes_keys: bool = True
     """Whether the shards have the columns `key`, `archive` and `position`. All shards must have the same columns."""
     writes_times: bool = True
-    """Whether the shards have the columns `pts_s` and `box`."""
+    """Whether the shards have the columns `pts_s`, `box` and `object_boxes`. Without them, the report has no timelines,
+    and events and tracks take their times from the videos."""
     writes_object_scores: bool = True
     """Whether the shards have the column `object_score`."""
     protects_cutouts_folder: bool = True

@@ -19,7 +19,8 @@ ROLES = ("teacher", "detector")
 SCORED_ON = {"validation": "validation image", "left_out_examples": "left-out example"}
 """The summary's scores against true boxes, the more reliable first."""
 CLEAR_LOSS = {"validation": 0.04, "left_out_examples": 0.15, "agreement": 0.15}
-"""The loss of AP50 beyond which the teacher is clearly better. Left-out examples are few, and are scored early."""
+"""The loss of AP50 beyond which the teacher is clearly better. Left-out examples are few, and are scored early.
+Their score is also rough because the pseudo-labels come from models that know all examples."""
 GROSS_LOSS = 0.5
 """So large a loss of AP50 is clear even on a few left-out objects."""
 MIN_AGREEMENT = 0.5
