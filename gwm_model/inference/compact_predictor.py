@@ -104,13 +104,14 @@ class CompactPredictor(Predictor):
         survive_fork(self.device.type)
         pixels = [*map(as_pixels, images)]
         shapes = {index: image.shape for index, image in enumerate(pixels)}
-        fitting = BATCH_PIXELS["cpu" if self.device.type == "cpu" else "cuda"] // self.pyramid.side_px**2
-        batches = batches_by_key(shapes, max(1, min(self.batch_size, fitting)))
+        max_pixels = BATCH_PIXELS["cpu" if self.device.type == "cpu" else "cuda"]
+        max_images = max_pixels // self.pyramid.side_px**2
+        batches = batches_by_key(shapes, max(1, min(self.batch_size, max_images)))
         outputs: dict[int, CompactOutput] = {}
-        for of_batch in on_device(self.device, partial(self._run_indices, pixels), batches):
-            outputs |= of_batch
+        for batch_outputs in on_device(self.device, partial(self._run_indices, pixels), batches):
+            outputs |= batch_outputs
             if self.progress:
-                self.progress(len(of_batch))
+                self.progress(len(batch_outputs))
         return [outputs[index] for index in range(len(pixels))]
 
     def cells(self, images: Shaped[Tensor, "B 3 H W"]) -> Cells:

@@ -162,8 +162,8 @@ def choose_foreground(
     """Returns which side from `merge_regions` is the object: the one that covers less of the image border.
 
     For each of the four edges the mean probability in a strip of 2 px counts as 1 above 0.3 and as itself below; the
-    label with the larger sum is the background. Of equals it is the one with the larger plain strip means, then with
-    the larger area, then label 0.
+    label with the larger sum is the background. In a tie, the background is the label with the larger plain strip
+    means, then that with the larger area, then label 0.
     """
     side1 = foreground_probability(masks, labels, torch.ones_like(labels[:, 0])).double()
     total = masks.sum(1).double()

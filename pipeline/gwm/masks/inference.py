@@ -52,7 +52,10 @@ OPACITIES = 16
 
 
 def predictor_of(job: Job[SegmentConfig], device: str, num_threads: int) -> Predictor:
-    """Loads the job's model onto a worker's device."""
+    """Loads the job's model onto a worker's device.
+
+    An older output keeps its precision and its way of resizing still images, so that all its masks are made alike.
+    """
     config = job.config
     model = job.model
     output = job.output
@@ -60,12 +63,13 @@ def predictor_of(job: Job[SegmentConfig], device: str, num_threads: int) -> Pred
         raise ValueError("segmenting needs a model")
     set_up_torch(num_threads, device)
     if config.precision == "auto" and not output.record.settings.allows_int8:
-        config = replace(config, precision=precision_on(device, "auto"))
+        config = replace(config, precision=precision_on(device, "auto"))  # float32 or bfloat16
     predictor = open_predictor(config, model, device).with_options(
         with_instances=config.write_objects, stills_as_frames=output.record.settings.prepares_stills_as_frames
     )
     is_trained_here = model.url == storage.join(output.url, "model")
     if is_trained_here and tuple(config.input_scales) == (1.0,):
+        # Training has already run the network on some of these images, at that one scale.
         predictor = predictor.with_options(cached_logits=read_cached_logits(model.url))
     return predictor
 
@@ -101,8 +105,10 @@ class ModelNetwork:
         chunk = unit.chunk
         loaded = unit.loaded
         chunk.notes = [*chunk.notes, *self._notes]
-        extra_tiles = self._predictor.tiles**2 - 1 if chunk.as_stills else 0
-        self._expected_passes = (PASSES_PER_IMAGE + extra_tiles) * len(loaded.errors)
+        num_tiles = self._predictor.tiles**2 if chunk.as_stills else 1
+        further_passes = num_tiles - 1  # PASSES_PER_IMAGE is that of an image with one tile
+        num_images = len(loaded.errors)  # a readable image has an empty entry
+        self._expected_passes = (PASSES_PER_IMAGE + further_passes) * num_images
         self._num_passes = 0
         regions = as_regions(self._predict(chunk, loaded), with_masks=self._config.write_segments)
         pictures = loaded.pictures if self._needs_pictures(chunk, loaded, regions) else []

@@ -196,7 +196,8 @@ def _with_root(output: Dataset, root: str, inputs: str | None = None) -> Dataset
     for key in INPUTS:
         if key in values:
             values[key] = without_secrets(inputs)
-    # A list of another name may be another list, which has some of the same entries.
+    # A list file with a new name may name only some of the former inputs. The output then counts as shared between
+    # jobs, so that the results of the others are not pruned.
     former_name = output.record.inputs[len(output.root) :]
     new_name = inputs[len(root) :]
     has_other_inputs = output.record.has_other_inputs or former_name != new_name
