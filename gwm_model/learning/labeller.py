@@ -145,9 +145,10 @@ def _colour_cues(frame: Picture, background: Background, variation: Map) -> list
     background_grey = cv2.cvtColor(background_pixels, cv2.COLOR_RGB2GRAY)
     change = largest(abs(pixels - background_pixels))  # over the colour channels
     tint_change = largest(abs(_tint(pixels, grey) - _tint(background_pixels, background_grey)))
-    spread = background.spread * known[..., None]
+    median_spread = background.spread[..., 0] * known
+    high_spread = background.spread[..., 1] * known
 
-    noise = _noise_level(np.maximum(change, spread[..., 0]), known)
+    noise = _noise_level(np.maximum(change, median_spread), known)
     brightness = background_grey.mean()
     contrast = background_grey.std() + CONTRAST_FLOOR
     return [
@@ -155,8 +156,8 @@ def _colour_cues(frame: Picture, background: Background, variation: Map) -> list
         (background_grey - brightness) / contrast,
         change / contrast,
         np.log1p(change / noise),  # CHANGE_CUE
-        np.log1p(spread[..., 0] / noise),
-        np.log1p(spread[..., 1] / noise),
+        np.log1p(median_spread / noise),
+        np.log1p(high_spread / noise),
         np.log1p(variation / noise),
         np.log1p(TINT_GAIN * tint_change),
     ]

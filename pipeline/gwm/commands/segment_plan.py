@@ -171,7 +171,7 @@ def with_chunk_size(config: SegmentConfig, inputs: JobInputs, model: Model | Non
     if existing := inputs.output:
         is_large = existing.record.number("chunk_images") == LARGE_CHUNK_IMAGES
     else:
-        is_large = inputs.has_only_images(MANY_IMAGES)
+        is_large = inputs.begins_with_images(MANY_IMAGES)
     return replace(config, chunk_images=LARGE_CHUNK_IMAGES) if is_large else config
 
 

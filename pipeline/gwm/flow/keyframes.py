@@ -37,8 +37,8 @@ class Gops:
     def sampled(self, clips: Iterable[list[int]], num_first: int, lead: int) -> Iterator[list[int]]:
         """Yields the clips with each position moved to the next unused frame of its GOP; none occurs twice.
 
-        The first of these lies `lead` frames behind the keyframe. Nothing moves if the `num_first` frames of the
-        budget's first pass are so dense that every frame of the video is decoded anyway.
+        The first of these lies `lead` frames behind the keyframe, so that its earlier neighbours are in the same GOP.
+        Nothing moves if the `num_first` frames of the budget's first pass are so dense that all are decoded anyway.
         """
         if self._is_dense(num_first):
             yield from clips

@@ -194,8 +194,8 @@ class JobInputs:
         """The output's dataset.json, or the defaults of a new output."""
         return self.output.record if self.output else DatasetRecord()
 
-    def has_only_images(self, count: int) -> bool:
-        """Whether the input listing begins with `count` still images, loose or in archives, before any video."""
+    def begins_with_images(self, count: int) -> bool:
+        """Whether the inputs begin with `count` still images. Of archives, it is estimated from their sizes."""
         sources = self._inputs_of_all_parts()
         first = next(sources, None)
         if first is None:
@@ -204,11 +204,11 @@ class JobInputs:
         if first.kind == "archive":
             running_bytes = accumulate(source.size_bytes or 0 for source in leading)
             are_large_enough = any(total >= count * USUAL_PHOTOGRAPH_BYTES for total in running_bytes)
-            return are_large_enough and self._begins_with_images(first)
+            return are_large_enough and self._is_archive_of_images(first)
         images = takewhile(lambda source: source.kind == "image", leading)
         return sum(1 for _ in images) == count
 
-    def _begins_with_images(self, archive: Source) -> bool:
+    def _is_archive_of_images(self, archive: Source) -> bool:
         """Whether an archive has members, of which the first ones are all still images."""
         members = list(
             unpacked([archive], self.config.decode, NUM_INSPECTED, frames=bool(self.config.frames))

@@ -307,7 +307,8 @@ class BatchLoader:
         label, is_overlay = self.pseudo_labels.label(
             frame_id, picture, stored_flow[frame.has_flow], prior, self._cues.get(frame_id)
         )
-        if self.segmenter.residual_head is not None and flow.shape[2:] == is_overlay.shape:
+        is_on_mask_grid = flow.shape[2:] == is_overlay.shape  # an objective may have a size of its own
+        if self.segmenter.residual_head is not None and is_on_mask_grid:
             flow = _with_camera_flow(flow, where=is_overlay)
         return flow, label
 

@@ -33,7 +33,10 @@ def initial_segmenter(config: TrainConfig, model: Model | None) -> Segmenter:
 
 
 def _changed_options(requested: SegmenterConfig, stored: SegmenterConfig) -> dict[str, Any]:
-    """Returns the requested options that differ from both the model's and the defaults, by their dotted names."""
+    """Returns the requested options that differ from both the model's and the defaults, by their dotted names.
+
+    A default value counts as not given, so that nobody has to repeat the model's options.
+    """
     stored_options = flatten(stored)
     defaults = flatten(SegmenterConfig())
     changes = {

@@ -92,8 +92,9 @@ class TrainJob(WorkerJob):
 def train_worker(job: TrainJob, ranks: Ranks) -> None:
     """Trains from the newest intact checkpoint to `num_steps`; rank 0 then writes the segmenter to `output`.
 
+    It fits the reduction of features and the gate, and then trains the segmenter and any instance head.
     The run also ends, on all ranks at once, when too many batches were bad; the last event's state says so.
-    Ctrl-C and SIGTERM end it after the current step, with a checkpoint.
+    Ctrl-C and SIGTERM set `must_stop`, which ends it after the current step, with a checkpoint.
     """
     rank = Rank(job, ranks)
     rank.tell({"state": rank.state, "begins": True})
