@@ -12,6 +12,7 @@ from gwm.config import DecodeLimits
 from gwm.formats import ownership
 from gwm.formats.settings import (
     DISTILLATION_KEY,
+    PROBE_KEY,
     TRAINING_KEYS,
     OutputSettings,
     keys_of_new_output,
@@ -63,6 +64,8 @@ class DatasetRecord:
     method: int = MASK_METHOD
     is_older_training: bool = False
     """For the output of a training: whether it began with an older method."""
+    predates_probes: bool = False
+    """For the output of a training: whether that method had neither a linear probe nor held-out videos."""
     is_older_distillation: bool = False
     """For the output of a distillation: whether its temporary files are those of an older method."""
     kept_types: tuple[tuple[str, str], ...] = ()
@@ -190,6 +193,7 @@ def parse_record(encoded: bytes) -> DatasetRecord:
         naming=found.get("names", "released"),
         method=found.get("method", 1),
         is_older_training=is_model and not all(found.get(key) for key in TRAINING_KEYS),
+        predates_probes=is_model and not found.get(PROBE_KEY),
         is_older_distillation=is_model and not found.get(DISTILLATION_KEY),
         kept_types=tuple((name, kind) for name, kind in found.get("kept_types", ())),
         settings=settings_of(found),

@@ -14,7 +14,9 @@ from typing import Any, Literal
 
 Kind = Literal["flow", "masks", "model"]
 
-TRAINING_KEYS = ("probe", "steps_follow_batch", "teacher")
+PROBE_KEY = "probe"
+"""A training whose dataset.json lacks this key began without a linear probe, and held no video out."""
+TRAINING_KEYS = (PROBE_KEY, "steps_follow_batch", "teacher")
 """A training whose dataset.json lacks one of these keys began with an older method."""
 DISTILLATION_KEY = "light_detector"
 """A distillation whose dataset.json lacks this key began with an older method, in which a teacher trained a ResNet."""

@@ -115,7 +115,7 @@ def begin_training(config: TrainConfig, *, adds_probe: bool = True) -> TrainingP
         segmenter=segmenter,
         workload=workload,
         is_finished=is_finished,
-        may_hold_out_videos=not lacks_probe,
+        may_hold_out_videos=has_probe or existing is None or not existing.predates_probes,
     )
 
 
@@ -205,7 +205,7 @@ def _switch_to_current_method(output: str) -> None:
 
 def _older_checkpoint_lacks_probe(output: str, existing: DatasetRecord | None) -> bool:
     """Whether an older training has a checkpoint without a linear probe, which fits no network that has one."""
-    if existing is None or not existing.is_older_training:
+    if existing is None or not existing.predates_probes:
         return False
     checkpoint = _newest_checkpoint(output)
     return checkpoint is not None and not checkpoint.has_probe

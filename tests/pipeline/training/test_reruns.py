@@ -193,6 +193,18 @@ def test_an_older_training_keeps_the_steps_that_it_has_taken(
     assert ("an earlier version began this training" in capsys.readouterr().err) != is_finished
 
 
+@pytest.mark.parametrize(("missing_key", "may_hold_out"), [("teacher", True), ("probe", False)])
+def test_an_older_training_without_a_probe_keeps_its_division_of_videos(
+    missing_key: str, may_hold_out: bool, config: TrainConfig
+) -> None:
+    assert begin_training(config).segmenter.object_probe is None
+    drop_record_keys(config.output, missing_key)
+    assert begin_training(config).may_hold_out_videos == may_hold_out
+    train(config)
+    Path(config.output, "segmenter.json").unlink()
+    assert begin_training(config).may_hold_out_videos == may_hold_out
+
+
 @pytest.mark.parametrize(("num_steps", "between"), [(300, 100), (2000, 100), (2001, 120), (20_000, 1000)])
 def test_a_long_training_validates_twenty_times(num_steps: int, between: int) -> None:
     assert loop.steps_between_validations(TrainConfig(flow="", output="", num_steps=num_steps)) == between
