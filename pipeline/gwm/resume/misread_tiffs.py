@@ -58,6 +58,10 @@ class MisreadTiffs:
             if self._is_outdated[source.name]:
                 manifest.mark_changed(source.name)
 
+    def record_unaffected(self, sources: Sequence[Source]) -> None:
+        """Records those inputs that have no outdated results. One file for all saves a write for each unit of work."""
+        self.record([source for source in sources if not self._is_outdated.get(source.name)])
+
     def record(self, sources: Sequence[Source]) -> None:
         """Records that these inputs are checked. Call it once their outdated results are removed."""
         names = [source.name for source in sources if self._needs_check(source)]

@@ -25,7 +25,7 @@ from gwm.inputs.kinds import Source, is_web
 from gwm.inputs.legacy_names import input_url
 from gwm.inputs.search import input_root
 from gwm.inputs.sources import find_images, matched_by
-from gwm.inputs.tables import BadListError, read_columns
+from gwm.inputs.tables import read_columns
 from gwm.io import storage
 from gwm.io.listing import in_order
 from gwm.resume.comparison import name_below
@@ -250,14 +250,14 @@ def _sample_names(output: Dataset, known: Manifest, limits: DecodeLimits) -> lis
 
 
 def _read_first_name(output: Dataset, chunk: ShardEntry, limits: DecodeLimits) -> str | None:
-    """Reads the name of a chunk's first image from its shard; None if that is missing or damaged.
+    """Reads the name of a chunk's first image from its shard; None if that cannot be read.
 
     It reads in the sandbox, because export and evaluation may get untrusted shards.
     """
     if not chunk.num_rows:
         return None
     url = output.shard_url(chunk.unit)
-    with suppress(UnitError, BadListError), present(url):
+    with suppress(UnitError, GwmError, OSError):
         names = read_columns(url, ["source"], limits)["source"]
         if names:
             return str(names[0])

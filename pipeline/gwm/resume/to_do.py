@@ -321,7 +321,7 @@ class JobInputs:
 
         sources = iter(self)
         while batch := list(islice(sources, LOOKED_UP_AT_ONCE)):
-            self._mark_misread(batch, manifest)
+            self._check_for_misread(batch, manifest, tidy=tidy)
             for source in reconciler.reconcile_unchanged_images(batch):
                 work = collector.add(source)
                 if work is not None:
@@ -347,6 +347,12 @@ class JobInputs:
         last_images = collector.take_images()
         if last_images is not None:
             yield last_images
+
+    def _check_for_misread(self, sources: Sequence[Source], manifest: Manifest, *, tidy: bool) -> None:
+        """Marks the inputs that may have been misread, and with `tidy` records all others as checked."""
+        self._mark_misread(sources, manifest)
+        if self._misread and tidy:
+            self._misread.record_unaffected(sources)
 
     def _mark_misread(self, sources: Sequence[Source], manifest: Manifest) -> None:
         """Marks the results of TIFF files as outdated if an earlier version of gwm may have misread them."""

@@ -248,6 +248,16 @@ def test_tiffs_that_cannot_be_computed_again_keep_their_results(guessed_output, 
     assert "hyperstack.tif" in {outcome.source for outcome in segment_stages.run(guessed_output)}
 
 
+def test_new_inputs_of_an_older_output_cost_one_write_together(guessed_output, segment_stages, tmp_path):
+    segment_stages.run(guessed_output)
+    checked = tmp_path / "masks" / "ledger" / "checked-tiffs"
+    before = {*checked.iterdir()}
+    for number in range(3):
+        write_hyperstack(tmp_path / "videos" / f"new-{number}.tif", 2, imagej=True)
+    segment_stages.run(guessed_output)
+    assert len({*checked.iterdir()} - before) == 1
+
+
 def test_an_interrupted_rerun_keeps_the_tiffs_that_it_has_done_again(guessed_output, segment_stages):
     job = segment_stages.job(guessed_output)
     inputs = JobInputs(job.config)

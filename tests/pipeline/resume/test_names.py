@@ -7,6 +7,7 @@ from unittest import mock
 
 import pytest
 
+from gwm.common.errors import GwmError
 from gwm.config import SegmentConfig
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import ShardEntry, input_key
@@ -89,6 +90,13 @@ def test_a_damaged_shard_stops_neither_the_count_nor_the_search_for_a_move(confi
     assert num_gone(config, f"{config.images}/{TRIP}") == 1
     renamed = Path(config.images).rename(Path(config.images).with_name("album"))
     assert num_gone(config, str(renamed)) == 1
+
+
+def test_a_shard_that_vanishes_does_not_stop_the_search_for_a_move(config: SegmentConfig) -> None:
+    renamed = Path(config.images).rename(Path(config.images).with_name("album"))
+    with mock.patch("gwm.resume.moves.read_columns", side_effect=GwmError("It does not exist.")) as read:
+        JobInputs(replace(config, images=str(renamed)), is_dry=True)
+    assert read.called
 
 
 def test_moved_inputs_are_found(config: SegmentConfig, tmp_path: Path) -> None:
