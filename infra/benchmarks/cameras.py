@@ -28,8 +28,8 @@ from gwm.extras.demo.scenes import write_video
 from gwm.extras.evaluate.metrics import jaccard
 from gwm.formats.masks import MaskRow, decode_mask, mask_rows
 
-TUNING = ("badminton", "sbi-caviar1", "sbi-cavignal", "sbi-highwayii")
-OTHERS = ("canoe", "highway", "sbi-candela", "sbi-humanbody2")
+TUNING = ("badminton", "canoe", "sbi-caviar1", "sbi-cavignal", "sbi-highwayii", "sbi-humanbody2")
+OTHERS = ("highway", "sbi-candela")
 EMPTY = {
     "events/waving-trees": 240,
     "events/cdnet-office": 569,
