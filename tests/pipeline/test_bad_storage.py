@@ -188,6 +188,7 @@ def test_a_server_that_refuses_shards_ends_the_job_with_one_sentence(
     assert "Access denied to" in sentence
     assert "Traceback" not in done.stderr + done.stdout
     left = {storage.relative(url, f"{s3.url}/flow") for url in storage.list_files(f"{s3.url}/flow")}
+    left = {path for path in left if not path.startswith(".gwm_files/")}
     assert {"dataset.json"} <= left <= {"dataset.json", "progress.json"}  # the latter after ten seconds
 
 

@@ -42,6 +42,7 @@ NUM_FRAMES = 6
 PATIENCE_S = 300.0
 ALLOWED = re.compile(
     r"masks(/((dataset|summary|progress|validation|regions)\.json|ledger/.*|report\.html|to_correct\.txt)?)?"
+    r"|masks/\.gwm_files/.*"
     r"|album/(dataset|segmenter)\.json"
 )
 """What a job asks for where nothing is missing; the last two would say that the album is a dataset or a model."""

@@ -20,6 +20,7 @@ from gwm.common.errors import DONE, PARTIAL, UnitError
 from gwm.common.torch_setup import keeping_torch_settings
 from gwm.extras.recordings.tracks import stages
 from gwm.extras.render.mask_runs import MaskRuns
+from gwm.formats import ownership
 from gwm.formats.masks import decode_mask, encode_mask
 from gwm.resume.verify import verify
 from gwm_model.extras.tracks import fine_tuning
@@ -245,7 +246,7 @@ def test_ray_workers_resume_to_the_same_bytes_as_one_process(monkeypatch):
     assert segment(OBJECTS, output="whole") == DONE
     interrupt(monkeypatch, "survey_masks", 0)
     assert segment(OBJECTS) == 130
-    shutil.copy("whole/validation.json", "masks")
+    ownership.write_file("masks", "validation.json", Path("whole/validation.json").read_bytes())
     program = "import gwm.engine.workload as e, gwm.cli.main as m, sys; "
     program += "e.FEW_VIDEO_BYTES = e.FEWEST_CORES_FOR_VIDEOS = 0; "
     program += "assert m.main(sys.argv[1:]) == 0 and 'ray.data' in sys.modules"
