@@ -54,7 +54,7 @@ class LabellingSettings:
     max_merged_share: float = 0.25
     """SAM's labels are used if more of its objects share a component with another. Near and far ones count alike."""
     max_differing_share: float = 0.33
-    """They are also used if they differ in more of the moving area, as where only a part of an animal moves."""
+    """They are also used if they differ in more of the compared area, as where only a part of an animal moves."""
     crops_per_comparison: int = 16
     """The two kinds of labels are compared in groups of this many crops."""
     decisive_z_score: float = 3.0
@@ -306,9 +306,12 @@ class _Disagreement(NamedTuple):
 def _disagreements(of_crops: Sequence[Agreement]) -> tuple[_Disagreement, _Disagreement]:
     """Returns the share of SAM's objects that the components merge, and that of the area in which the two differ."""
     matching, differing, too_small, objects, merged = np.array(of_crops, float).T
+    judged = matching + differing
+    if too_small.sum() > judged.sum():  # the few larger components are not typical, and must not decide
+        judged = judged + too_small
     return (
         _Disagreement.of(merged, objects, LABELLING.max_merged_share),
-        _Disagreement.of(differing, matching + differing + too_small, LABELLING.max_differing_share),
+        _Disagreement.of(differing, judged, LABELLING.max_differing_share),
     )
 
 

@@ -6,7 +6,7 @@ import torch
 
 from gwm.formats.instance_record import InstanceRecord
 from gwm.training.instance_labels import prefers_sam
-from gwm_model.detector.labels.sam import Crop, agreement
+from gwm_model.detector.labels.sam import Agreement, Crop, agreement
 from gwm_model.detector.loss import cell_targets
 from gwm_model.detector.training import HeadSample, ignore_lookalikes
 
@@ -39,6 +39,11 @@ def test_a_component_that_holds_several_objects_speaks_for_sam() -> None:
     assert compared == pytest.approx((0.04, 0.12, 0.01, 5, 3))
     assert prefers_sam(compared)
     assert InstanceRecord.of_comparison(*compared).agreement == 0.25
+
+
+def test_small_components_speak_for_components_only_where_they_prevail() -> None:
+    assert prefers_sam(Agreement(matching=0.43, differing=0.27, too_small=0.3))  # people from a drone
+    assert not prefers_sam(Agreement(matching=0.04, differing=0.1, too_small=0.86))  # sperm
 
 
 @pytest.mark.parametrize(("step", "is_sam_better"), [(8, True), (12, False)], ids=["touching", "apart"])
