@@ -318,29 +318,29 @@ class JobInputs:
             self.config, dataset, manifest, retry=retry, may_delete=tidy, is_dry=self.is_dry
         )
         collector = _WorkCollector(self.config, reconciler, clips_allowed, checks_keys=tidy)
+        # An input counts as checked only once its misread results are gone, so a run that deletes none records none.
+        tiff_checks = self._misread if tidy else None
 
         sources = iter(self)
         while batch := list(islice(sources, LOOKED_UP_AT_ONCE)):
-            self._check_for_misread(batch, manifest, tidy=tidy)
+            self._mark_misread(batch, manifest)
+            if tiff_checks:
+                tiff_checks.record_unaffected(batch)
             for source in reconciler.reconcile_unchanged_images(batch):
                 work = collector.add(source)
                 if work is not None:
                     reconciler.update_output()  # outdated results must go before new ones are written
-                    if self._misread and tidy:
-                        self._misread.record(work.sources)
+                    if tiff_checks:
+                        tiff_checks.record(work.sources)
                     yield from reconciler.drain_counts()
                     yield work
             reconciler.update_output()
             # A long run of finished inputs must not look like a listing that hangs.
             yield from reconciler.drain_counts()
-            if self._misread and tidy:
-                self._misread.record(batch)
+            if tiff_checks:
+                tiff_checks.record(batch)
 
-        if not self.is_dry:
-            dataset.record_stamps(manifest)  # of the inputs that were merely touched
-        if dataset.root:
-            reconciler.reconcile_missing(self.is_mine)
-        reconciler.update_output()
+        self._finish_reconciling(reconciler, dataset, manifest)
         yield from reconciler.drain_counts()
         if self._is_rerun and (tidy or self.is_dry):
             reconciler.warn_of_stale_results()
@@ -348,11 +348,13 @@ class JobInputs:
         if last_images is not None:
             yield last_images
 
-    def _check_for_misread(self, sources: Sequence[Source], manifest: Manifest, *, tidy: bool) -> None:
-        """Marks the inputs that may have been misread, and with `tidy` records all others as checked."""
-        self._mark_misread(sources, manifest)
-        if self._misread and tidy:
-            self._misread.record_unaffected(sources)
+    def _finish_reconciling(self, reconciler: Reconciler, dataset: Dataset, manifest: Manifest) -> None:
+        """Updates the output after the whole listing, for the inputs that were merely touched or no longer exist."""
+        if not self.is_dry:
+            dataset.record_stamps(manifest)
+        if dataset.root:
+            reconciler.reconcile_missing(self.is_mine)
+        reconciler.update_output()
 
     def _mark_misread(self, sources: Sequence[Source], manifest: Manifest) -> None:
         """Marks the results of TIFF files as outdated if an earlier version of gwm may have misread them."""

@@ -109,13 +109,15 @@ def begin_training(config: TrainConfig, *, adds_probe: bool = True) -> TrainingP
         config = replace(config, segmenter=segmenter.config)
         if not is_finished and adds_probe:
             write_segmenter(segmenter, ownership.mark_nested(storage.join(job.output.url, INITIAL_MODEL)))
+    # Before there were probes, every training learned from all its videos, so none of them is unseen.
+    has_seen_all_videos = existing is not None and existing.predates_probes and not has_probe
     return TrainingPlan(
         job=replace(job, config=config, values={**job.values, "num_steps": num_steps}),
         flow=flow,
         segmenter=segmenter,
         workload=workload,
         is_finished=is_finished,
-        may_hold_out_videos=has_probe or existing is None or not existing.predates_probes,
+        may_hold_out_videos=not has_seen_all_videos,
     )
 
 
