@@ -1,6 +1,6 @@
 """Box AP of separate objects on stills of new scenes, through `prepare`, `train`, `segment` and `export`.
 
-    python infra/benchmarks/objects.py WORK [PART ...] [--seed 0] [--name NAME]
+    python infra/benchmarks/objects.py WORK [PART ...] [--seed 0] [--name NAME] [--options OPTION ...]
 
 The parts are fields, scores, tiles, unlike, actors, redrawn, examples, decoding and detr.
 
@@ -73,6 +73,7 @@ class Runs:
     work: Path
     folder: Path
     seed: int
+    training_options: Sequence[str] = ()
 
     def model(self, videos: str) -> Path:
         """Trains the model of these videos, unless it is there."""
@@ -87,7 +88,7 @@ class Runs:
                     options,
                     f"max_frames={pair.max_frames}",
                 )
-            gwm("train", flow, model, f"seed={self.seed}")
+            gwm("train", flow, model, f"seed={self.seed}", *self.training_options)
         return model
 
     def detections(self, videos: str | None, images: Path, *options: str) -> dict[str, Detections]:
@@ -339,12 +340,14 @@ def main() -> None:
     parser.add_argument("parts", nargs="*", default=["fields", "scores", "tiles", "unlike", "actors"])
     parser.add_argument("--name", default="default")
     parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--options", nargs="*", default=[], help="of gwm train; give them their own --name")
     given = parser.parse_args()
     sys.modules["ray"] = None  # type: ignore[assignment]  # its workers would not use the cache
     cache_calls(Backbone, "forward", given.work / "cache", features_of)
     cache_sam(given.work / "cache")
+    runs = Runs(given.work, given.work / "runs" / f"{given.name}-{given.seed}", given.seed, given.options)
     for part in given.parts:
-        PARTS[part](Runs(given.work, given.work / "runs" / f"{given.name}-{given.seed}", given.seed))
+        PARTS[part](runs)
 
 
 if __name__ == "__main__":
