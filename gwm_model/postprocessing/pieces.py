@@ -69,8 +69,9 @@ def _pixels_of(
 def component_labels(mask: Bool[Tensor, "B h w"]) -> Int64[Tensor, "B N"]:
     """Labels each cell with the index of the last cell of its 8-connected component (Shiloach and Vishkin, 1982).
 
-    A label points to a cell, at first to its own. In each round, that cell takes the highest label that its component
-    touches, and jumps along the pointers pass it on. The background keeps its own. A maze may stay in several parts.
+    Labels are pointers, and each cell first points to itself. In each round, a cell that is pointed to takes the
+    highest label beside the cells that point to it, and then all cells follow the pointers. Background cells keep
+    their own labels. The number of rounds is fixed, so a winding component may stay in several parts.
     """
     inside = mask.flatten(1)
     labels = torch.arange(inside.shape[1], device=mask.device).expand_as(inside)

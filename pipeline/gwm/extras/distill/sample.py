@@ -36,7 +36,7 @@ MOVING_SHARE = 1 / 2
 """This share of the videos' places goes to frames in which the teacher's flow has found motion."""
 ARCHIVES_OPENED = 32
 MAX_VIDEO_WEIGHT = 40
-"""A video's frames are alike, so they count for at most so many images in training and in the choice of its size."""
+"""A video's frames are alike, so it counts as at most this many images, in training and for the input size."""
 
 
 class Draw(NamedTuple):
