@@ -315,7 +315,9 @@ def test_nothing_stays_of_a_deleted_or_replaced_video(is_replaced):
         record("videos/yard/1.mp4", np.arange(10) / 10)
     assert segment(*options, f"prune={not is_replaced}", images="videos") == DONE
     left = files_of("masks")
-    assert not added.items() & left.items()
+    unchanged = {name for name, _ in added.items() & left.items()}
+    # A replacement gets the same validation.json, and so the same receipt for it.
+    assert not [name for name in unchanged if not name.startswith(".gwm_files/")]
     assert not files_of("masks/students")
     if not is_replaced:
         assert not added.keys() & left.keys()
