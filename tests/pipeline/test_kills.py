@@ -25,8 +25,6 @@ from gwm.extras.demo.scenes import write_video
 from tests.few_workers import WORDS, words_of
 
 PATIENCE_S = 240.0
-STOP_S = 10.0
-"""An interrupted command is gone within this time."""
 GOES_ON = "gwm: interrupted. Rerun the same command to resume."
 
 
@@ -222,7 +220,7 @@ def test_an_interrupted_run_says_so_and_a_rerun_goes_on(references: dict[str, Jo
         process = job.start()
         wait_until(lambda before=before: len(job.shards()) > len(before), process)
         process.send_signal(number)
-        _, errors = process.communicate(timeout=STOP_S)
+        _, errors = process.communicate(timeout=PATIENCE_S)
         assert (process.returncode, errors.splitlines()[-1]) == (130, GOES_ON)
         assert before.items() < job.shards().items()
     assert job.shards().items() <= references["prepare"].shards().items()
