@@ -146,7 +146,8 @@ def test_the_merged_regions_are_the_objects(tmp_path: Path, monkeypatch: pytest.
     run(
         "prepare", "davis/JPEGImages/480p", "flow", "frames=true", f"estimate_flow.weights={RAFT}", *less_flow
     )
-    run("train", "flow", "model", "num_steps=120")
+    # A scene can stay unlearned for the first 140 steps, because the bounded loss gives it little gradient.
+    run("train", "flow", "model", "num_steps=300")
     run("evaluate", "model", "davis", "output=scores")
 
     protocols = json.loads(Path("scores/summary.json").read_text())["protocols"]
