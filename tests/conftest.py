@@ -332,8 +332,6 @@ def ray_cluster(s3_environment: str, tmp_path_factory: pytest.TempPathFactory) -
         "RAY_USAGE_STATS_REPORT_URL": "none",
     }
     gcs, dashboard, client, *metrics = [_free_port() for _ in range(5)]
-    # Its jobs would otherwise go to the Ray of this machine that was started last, another test's.
-    started_with = environment | {"RAY_ADDRESS": f"127.0.0.1:{gcs}"}
     common = [
         *(sys.executable, "-c", RAY_ON_LOOPBACK, "start", "--block"),
         *("--disable-usage-stats", "--object-store-memory=100000000"),
@@ -346,6 +344,10 @@ def ray_cluster(s3_environment: str, tmp_path_factory: pytest.TempPathFactory) -
     ]
     node = [f"--address=127.0.0.1:{gcs}", "--num-cpus=2"]
     with ExitStack() as nodes:
+        # Jobs run on the Ray that was last started in this folder, whatever RAY_ADDRESS says. In the usual folder,
+        # that can be another test's. pytest's folders are too long for Ray's sockets.
+        own_folder = nodes.enter_context(tempfile.TemporaryDirectory(dir="/tmp", ignore_cleanup_errors=True))
+        started_with = environment | {"RAY_TMPDIR": own_folder}
 
         def start(words: list[str], port: int) -> psutil.Process:
             log = folder / f"node-{port}.log"
