@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from gwm_model import load_object_finder, save_segmenter
-from gwm_model.config import RefineConfig
+from gwm_model.config import MIN_CONFIDENCE, RefineConfig
 from gwm_model.detector import examples
 from gwm_model.detector.examples import fit_to_boxes
 from gwm_model.detector.labels.boxes import BoxExample
@@ -79,10 +79,12 @@ def test_boxes_teach_which_objects_are_meant(
     assert expected.ap50_after > 0.7
     assert not expected.seems_partial
     save_segmenter(fitted, tmp_path)
-    finder = load_object_finder(tmp_path, device)
+    # After so short a fit, the disc in the corner has about the default confidence, and all else has below 0.1.
+    finder = replace(load_object_finder(tmp_path, device), min_confidence=MIN_CONFIDENCE / 2)
     assert finder.segmenter.calibration == fitted.calibration
     (found,) = finder.segment([finder.downscaler(new.image)], [(180, 180)])
     assert len(found.boxes) == 5
+    assert np.median(found.confidences) > MIN_CONFIDENCE
     assert ious(new.boxes, found.boxes).max(1).min() > 0.5
     (redrawn,) = replace(finder, refine=RefineConfig(method="sam2")).segment([new.image], [(180, 180)])
     assert iou(redrawn.masks.any(0), new.image[..., 0] > 200) > 0.9
