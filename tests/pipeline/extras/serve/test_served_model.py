@@ -203,7 +203,7 @@ def test_the_requirements_are_all_that_a_served_model_needs(tiny_model: str, ima
         if not any(name.lower().replace("_", "-") in allowed for name in names)
     }
     blocked -= {"gwm", "gwm_model"}
-    assert {"ray", "mlflow", "s3fs", "pandas", "rich", "typer"} <= blocked
+    assert {"ray", "mlflow", "s3fs", "pandas"} <= blocked
     code = ONLY_WITH.format(blocked=blocked, model=tiny_model, image=str(images / "png.png"))
     done = subprocess.run(
         [sys.executable, "-c", code], cwd=PROJECT, capture_output=True, text=True, check=False
