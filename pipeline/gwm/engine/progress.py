@@ -250,9 +250,9 @@ class JobProgress(Progress):
         """Whether the user has set `frames=true`, and so needs no warning that folders of images count as videos."""
 
     def __enter__(self) -> "JobProgress":
-        super().__enter__()
         self._metrics.show(progress_total=self._total)
-        self._write("running")
+        self._write("running")  # before the bar starts, because nothing would stop it if this fails
+        super().__enter__()
         self._heartbeat.start()
         return self
 

@@ -1,6 +1,7 @@
 """How far a job is, in its output and on the screen."""
 
 import json
+import threading
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock, patch
@@ -68,6 +69,18 @@ def test_a_run_that_dies_does_not_say_that_it_finished(output: str) -> None:
         raise ZeroDivisionError
     line = job_status(output, "progress.json")
     assert (line["state"], line["done"], line["total"]) == ("running", 0, 9)
+
+
+def test_a_job_that_cannot_write_its_progress_leaves_none_running(
+    output: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        job_progress.ownership, "write_by_product", Mock(side_effect=OSError("The disk is full."))
+    )
+    before = set(threading.enumerate())
+    with pytest.raises(OSError, match="is full"), JobProgress("train", output, unit="steps"):
+        pass
+    assert "gwm-progress" not in {thread.name for thread in set(threading.enumerate()) - before}
 
 
 def test_no_output_and_a_damaged_file_are_sentences(output: str) -> None:
