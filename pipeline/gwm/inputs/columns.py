@@ -1,8 +1,10 @@
 """Carries columns of the user's tables into the mask shards: the key, and `keep_columns`."""
 
 import json
+import re
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
+from urllib.parse import unquote
 
 import pyarrow as pa
 
@@ -13,11 +15,28 @@ KEY = "key"
 """A column of this name is the input's key, as in the tables of img2dataset."""
 TYPES = ("bool", "int64", "uint64", "double")
 """The Arrow types tried for a kept column, narrowest first. A column that fits none is stored as text."""
+HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"
+"""Stands for null in the name of a partition's folder."""
+WHOLE_NUMBER = re.compile(r"0|-?[1-9][0-9]{0,17}")
+"""Matches the integers that lose nothing as numbers, unlike 007."""
 
 
 def kept(row: Mapping[str, object], names: Sequence[str]) -> Columns:
     """Returns the (name, value) pairs of the named columns that a row has."""
     return tuple((name, plain(row[name])) for name in names if name in row)
+
+
+def partition_columns(url: str, names: Sequence[str]) -> Columns:
+    """Returns those of the named columns that a table has from its Hive partitions, folders such as `label=cat`."""
+    path = unquote(url.partition("?")[0]) if is_web(url) else url
+    folders = (folder.partition("=") for folder in path.split("/")[:-1])
+    return kept({unquote(name): _partition_value(text) for name, mark, text in folders if mark}, names)
+
+
+def _partition_value(text: str) -> Value:
+    if text == HIVE_NULL:
+        return None
+    return int(text) if WHOLE_NUMBER.fullmatch(text) else unquote(text)
 
 
 def hash_of(*said: object) -> int:

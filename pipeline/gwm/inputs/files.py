@@ -21,6 +21,7 @@ from gwm.common.console import split_mark, without_secrets
 from gwm.common.errors import BadUrlError, GwmError, ProxyError, UnitError, as_reason
 from gwm.config import DecodeLimits
 from gwm.inputs.archives import ALL_FIELDS, BROKEN, ArchiveEntry, Index, TarReader, ZipReader, split_field
+from gwm.inputs.columns import partition_columns
 from gwm.inputs.kinds import (
     A_SUFFIX,
     ARCHIVE_SUFFIXES,
@@ -276,6 +277,7 @@ def read_contents(
     reach = Reach(_folder_of(archive.url), limits.trust_lists)
     for path in index.paths_elsewhere:
         reach.marked(*located(path, _folder_of(archive.url)))
+    of_partitions = partition_columns(archive.url, keep_columns) if isinstance(reader, ParquetReader) else ()
     members: dict[str, Source] = {}
     for entry in index.entries:
         name = f"~{entry.position}/{entry.name}" if entry.name in members else entry.name
@@ -284,7 +286,7 @@ def read_contents(
             name=f"{archive.name}/{name}",
             kind=entry.kind,
             key=entry.key,
-            columns=entry.columns,
+            columns=(*of_partitions, *entry.columns),
         )
     notes = [*index.notes, *[LEADS_OUTSIDE] * reach.leads_outside]
     if frames is None and len({each.kind == "image" for each in index.entries}) > 1:
