@@ -144,7 +144,7 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
                 "is_revised": index.is_revised,
                 "source": source.name,
                 "frame_index": numbers.tolist(),
-                "pts_s": index.pts_s[numbers].tolist(),
+                "pts_s": index.stamps_s[numbers].tolist(),
                 "files": files.pick(numbers.tolist()),
                 "height_px": height_px,
                 "width_px": width_px,

@@ -297,7 +297,7 @@ class VideoRenderer:
         self._path, self._encoding = path, encoding
         self._source, self._index, self._limits = source, index, limits
         self._frames = all_frames(source, index)
-        self._times_s = index.times_s if index.start_s is None else index.pts_s
+        self._times_s = index.stamps_s
         own = index.height_px, index.width_px
         self._size = video_size(*own) if encoding is H264 else own
         self.losses: list[str] = []

@@ -128,6 +128,11 @@ class VideoIndex:
         """The time that a player shows at each frame; a folder of frames plays at FPS."""
         return self.pts_s / FPS if self.start_s is None else self.pts_s - self.start_s
 
+    @property
+    def stamps_s(self) -> npt.NDArray[np.float64]:
+        """Each frame's time stamp; in a folder of frames, which has none, the time at which it plays."""
+        return self.times_s if self.start_s is None else self.pts_s
+
     def at_rate(self, frame_rate: float | None) -> "VideoIndex":
         """Returns the index retimed to a constant `frame_rate`, if one is given, and without its now unsynced audio."""
         if frame_rate is None:
