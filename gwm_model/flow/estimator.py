@@ -9,6 +9,7 @@ from jaxtyping import Float, UInt8
 from torch import Tensor
 
 from gwm_model.config import FlowNetwork, Precision
+from gwm_model.pickling import sent_by_value
 
 Pair = tuple[int, int]
 """The indices of two frames of a clip; the flow leads from the first to the second."""
@@ -33,6 +34,7 @@ class PairFlow(Protocol):
         ...
 
 
+@sent_by_value
 class FlowEstimator:
     """Estimates the optical flow from a clip's frames to their neighbours at given frame gaps."""
 

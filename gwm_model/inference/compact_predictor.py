@@ -27,6 +27,7 @@ from gwm_model.images import Downscaled, Image, InputSize, as_pixels, batches_by
 from gwm_model.inference.predictor import Predictor
 from gwm_model.memory import in_halves
 from gwm_model.networks.precision import autocast
+from gwm_model.pickling import sent_by_value
 from gwm_model.stills import Downscaler
 
 WINDOW_PX = 2048
@@ -37,6 +38,7 @@ BATCH_PIXELS = {"cpu": 2**18, "cuda": 2**24}
 Network = Callable[[Tensor], Cells]
 
 
+@sent_by_value
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CompactPredictor(Predictor):
     """Finds objects with a compact detector."""

@@ -42,7 +42,6 @@ SHUFFLE_SHARDS = 256
 KNOWN_SHARDS = 512
 """The number of Parquet footers that a reader caches."""
 
-
 FLOW_FILE = "flow.json"
 """The file in a training's output with a digest of the flow shards that it started with."""
 UNITS_FILE = "flow-units.txt"
@@ -335,6 +334,13 @@ class FrameReader:
         self.first_ids = flow.first_ids()
         self.columns = ["image", *map(flow_column, flow.gaps), *map(has_flow_column, flow.gaps)]
         self.footer = lru_cache(maxsize=KNOWN_SHARDS)(_footer)
+
+    def __getstate__(self) -> dict[str, object]:
+        """Leaves the cached footers out of a pickled reader, as for a DataLoader's worker."""
+        return {name: value for name, value in vars(self).items() if name != "footer"}
+
+    def __setstate__(self, state: dict[str, object]) -> None:
+        vars(self).update(state, footer=lru_cache(maxsize=KNOWN_SHARDS)(_footer))
 
     def shard_of(self, frame_id: int) -> int:
         """The number of the shard that holds a frame."""
