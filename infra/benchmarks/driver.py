@@ -1,13 +1,15 @@
 """What the driver of a large job needs: its peak memory, and its CPU time for each image or clip.
 
     python infra/benchmarks/driver.py WORK images 200000 2000000     gwm segment and its rerun, at each size
+    python infra/benchmarks/driver.py WORK flat 200000 2000000       the same in one folder, and `folders` in 100
     python infra/benchmarks/driver.py WORK videos 30 120             gwm prepare of videos with 47 clips each
     python infra/benchmarks/driver.py WORK resumed 100000            the same, where all but five videos are done
     python infra/benchmarks/driver.py WORK keys 100000000            only the manifest of so many images
 
 The commands run on a real Ray. Their inputs are the keys of a made-up S3 bucket on loopback, and stand-ins take the
 place of decoding and of the network. With WITHOUT_RAY=1, the stages run in the driver's process: that is far
-quicker, and measures only gwm's own memory.
+quicker, and measures only gwm's own memory. The time for an input is the difference between the first and the last
+size, so that the start does not count.
 """
 
 import json
@@ -17,15 +19,17 @@ import sys
 import time
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib import import_module
 from itertools import chain, islice
 from pathlib import Path
-from threading import Thread
+from threading import Event, Thread
 from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
 import numpy as np
+import psutil
 import pyarrow as pa
 
 from gwm.engine.stage import LastStage, Stage
@@ -38,23 +42,24 @@ VIDEO_CLIPS = 47
 CHUNK_IMAGES = 256
 FILE_BYTES, SHARD_BYTES = 500_000, 9
 ROWS_OF_A_PART = 10_000
-FULL_SIZE = {"images": 100_000_000, "keys": 100_000_000, "videos": 100_000, "resumed": 100_000}
+OF_IMAGES = ("images", "flat", "folders")
+FULL_SIZE = dict.fromkeys((*OF_IMAGES, "keys"), 100_000_000) | {"videos": 100_000, "resumed": 100_000}
 NEW_VIDEOS = 5
+PROCESSES = ("driver", "gcs_server", "raylet", "all")
 
 
 class Keys(Sequence[str]):
-    """The sorted keys of a bucket, 10,000 in each folder; their names do not look like those of frames."""
+    """The sorted keys of a bucket, in folders of one size; their names do not look like those of frames."""
 
-    def __init__(self, count: int, suffix: str) -> None:
-        self._count, self._suffix = count, suffix
+    def __init__(self, count: int, suffix: str, folder_size: int = 10_000) -> None:
+        self._count, self._suffix, self._folder_size = count, suffix, folder_size
 
     def __len__(self) -> int:
         return self._count
 
     def __getitem__(self, number: Any) -> Any:
-        return (
-            f"in/{number // 10_000:05d}/{number:09d}-{number * 0x9E3779B97F4A7C15 % 2**64:016x}{self._suffix}"
-        )
+        folder = f"{number // self._folder_size:05d}/" if self._folder_size else ""
+        return f"in/{folder}{number:09d}-{number * 0x9E3779B97F4A7C15 % 2**64:016x}{self._suffix}"
 
 
 class Bucket(BaseHTTPRequestHandler):
@@ -75,7 +80,8 @@ class Bucket(BaseHTTPRequestHandler):
 
     def _page(self, query: dict[str, str]) -> str:
         prefix, entries = query.get("prefix", ""), list[str]()
-        at = int(query.get("continuation-token") or bisect_left(self.keys, prefix))
+        first = max(bisect_left(self.keys, prefix), bisect_right(self.keys, query.get("start-after", "")))
+        at = int(query.get("continuation-token") or first)
         stop = bisect_right(self.keys, f"{prefix}~")
         while at < stop and len(entries) < int(query.get("max-keys", 1000)):
             folder, slash, _ = self.keys[at].removeprefix(prefix).partition("/")
@@ -120,7 +126,8 @@ class PlanClips(Stage[Any, list[Unit]]):
 class Load(Stage[Any, Any]):
     """Stands for decoding."""
 
-    placed_as = "load_chunk"
+    def __init__(self, placed_as: str) -> None:
+        vars(self)["placed_as"] = placed_as
 
     def work(self, unit: Any) -> Iterator[Any]:
         """The unit, with the checksums that its images would have."""
@@ -145,7 +152,9 @@ class Network(Stage[Any, Any]):
 class Write(LastStage[Any]):
     """Writes a shard that has only the names of its rows."""
 
-    placed_as = "write_mask_shard"
+    def __init__(self, output: Dataset, placed_as: str) -> None:
+        super().__init__(output)
+        vars(self)["placed_as"] = placed_as
 
     def work(self, unit: Any) -> Iterator[Outcome]:
         """The unit's outcome."""
@@ -164,14 +173,14 @@ def run_command(kind: str, output: str, model: str) -> None:
         vars(import_module("gwm.engine.executor"))["UNITS_COUNTED"] = 256  # as many as wait on Ray
     else:  # as on a cluster, even a small rerun is connected to Ray
         vars(import_module("gwm.engine.run"))["uses_ray"] = lambda *_: True
-    if kind == "images":
+    if kind in OF_IMAGES:
         job = import_module("gwm.masks.job")
         real = vars(job)["stages_of"]
         vars(job)["stages_of"] = lambda job, *given, **named: [
             real(job, *given, **named)[0],
-            Load(),
+            Load("load_chunk"),
             Network("segment_images"),
-            Write(job.output),
+            Write(job.output, "write_mask_shard"),
         ]
         words = [
             "segment",
@@ -186,18 +195,20 @@ def run_command(kind: str, output: str, model: str) -> None:
     else:
         stand_ins = {
             "PlanClips": lambda _: PlanClips(),
-            "DecodeClip": lambda _: Load(),
+            "DecodeClip": lambda _: Load("decode_clip"),
             "EstimateFlow": lambda _: Network("estimate_flow"),
-            "WriteFlowShard": lambda job: Write(job.output),
+            "WriteFlowShard": lambda job: Write(job.output, "write_flow_shard"),
         }
         vars(import_module("gwm.flow.job")).update(stand_ins)
         words = [
             "prepare",
             "estimate_flow.estimator=dis",
             "decode.value_range=[0,255]",
-            "placement.estimate_flow.num_actors=1",
+            "placement.estimate_flow.num_actors=4",
+            "placement.decode_clip.num_cpus=0.1",
+            "placement.write_flow_shard.num_cpus=0.1",
         ]
-    stage = "segment_images" if kind == "images" else "estimate_flow"
+    stage = "segment_images" if kind in OF_IMAGES else "estimate_flow"
     assert (
         main([*words, "s3://bucket/in", output, f"placement.{stage}.num_cpus=0.2", "tracking.uri=none"]) == 0
     )
@@ -257,8 +268,29 @@ def read_keys(count: int, output: str) -> None:
     assert len(Dataset(url=output).table()) == num_chunks
 
 
+@contextmanager
+def watching_processes() -> Iterator[dict[int, tuple[str, float]]]:
+    """Yields the name and the CPU seconds of each process below this one, as last seen while it ran."""
+    seen: dict[int, tuple[str, float]] = {}
+    is_over = Event()
+
+    def watch() -> None:
+        while not is_over.wait(0.5):
+            for process in psutil.Process().children(recursive=True):
+                with suppress(psutil.Error):
+                    seen[process.pid] = process.name(), sum(process.cpu_times()[:2])
+
+    watcher = Thread(target=watch)
+    watcher.start()
+    try:
+        yield seen
+    finally:
+        is_over.set()
+        watcher.join()
+
+
 def measured(*words: object, endpoint: str) -> dict[str, float]:
-    """The peak memory and the CPU seconds of a process that plays the driver."""
+    """The peak memory and CPU seconds of a process that plays the driver, and the seconds of Ray's processes."""
     folders = [os.environ.get("PYTHONPATH", ""), str(Path(__file__).parent)]
     environment = {
         "PYTHONPATH": os.pathsep.join(folders),
@@ -267,9 +299,14 @@ def measured(*words: object, endpoint: str) -> dict[str, float]:
     }
     environment |= dict.fromkeys(("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"), "none")
     command = [sys.executable, "-P", "-c", "import driver; driver.child()", *map(str, words)]
-    lines = subprocess.check_output(command, env=os.environ | environment, text=True).splitlines()
+    with watching_processes() as seen:
+        lines = subprocess.check_output(command, env=os.environ | environment, text=True).splitlines()
     *_, result = (line for line in lines if line.startswith('{"gb"'))  # Ray may print more as it ends
-    return dict(json.loads(result))
+    found = dict(json.loads(result))
+    seen.pop(found.pop("pid"), None)
+    for server in ("gcs_server", "raylet"):
+        found[server] = sum(cpu_s for name, cpu_s in seen.values() if name == server)
+    return found | {"all": found["driver"] + sum(cpu_s for _, cpu_s in seen.values())}
 
 
 def child() -> None:
@@ -284,7 +321,11 @@ def child() -> None:
     peak = next(
         line for line in Path("/proc/self/status").read_text().splitlines() if line.startswith("VmHWM")
     )
-    print(json.dumps({"gb": int(peak.split()[1]) * 1024 / 1e9, "cpu_s": time.process_time()}))
+    print(
+        json.dumps(
+            {"gb": int(peak.split()[1]) * 1024 / 1e9, "driver": time.process_time(), "pid": os.getpid()}
+        )
+    )
 
 
 def main() -> None:
@@ -293,21 +334,27 @@ def main() -> None:
     model = Path(__file__).parents[2] / "tests/released/model"
     server = ThreadingHTTPServer(("127.0.0.1", 0), Bucket)
     Thread(target=server.serve_forever, daemon=True).start()
-    endpoint, peak_gb = f"http://127.0.0.1:{server.server_port}", {}
+    endpoint, found = f"http://127.0.0.1:{server.server_port}", {}
     for count in sizes:
         output = work / f"{kind}-{count}"
         if kind == "resumed":
             Bucket.keys = Keys(1, ".mp4")
             measured(kind, 1, output, model, endpoint=endpoint)
             write_manifest(str(output), finished_clips(count))
-        Bucket.keys = Keys(count, ".jpg" if kind == "images" else ".mp4")
+        folder_size = {"flat": 0, "folders": count // 100}.get(kind, 10_000)
+        Bucket.keys = Keys(count, ".jpg" if kind in OF_IMAGES else ".mp4", folder_size)
         for run in ("first run", "rerun"):
-            found = measured(kind, count, output, model, endpoint=endpoint)
-            peak_gb[count, run] = found["gb"]
-            print(f"{count:,} {kind}, {run}: {found['gb']:.3f} GB, {found['cpu_s']:.1f} CPU s", flush=True)
+            own = found[count, run] = measured(kind, count, output, model, endpoint=endpoint)
+            seconds = ", ".join(f"{name} {own[name]:.1f}" for name in PROCESSES)
+            print(f"{count:,} {kind}, {run}: {own['gb']:.3f} GB; CPU s: {seconds}", flush=True)
     for run in ("first run", "rerun")[kind == "keys" :] if sizes[1:] else ():
-        line = np.polyfit(sizes, [peak_gb[count, run] for count in sizes], 1)
+        line = np.polyfit(sizes, [found[count, run]["gb"] for count in sizes], 1)
         print(f"extrapolated to {FULL_SIZE[kind]:,}, {run}: {np.polyval(line, FULL_SIZE[kind]):.2f} GB")
+        first, last = found[sizes[0], run], found[sizes[-1], run]
+        what, count = ("a clip", VIDEO_CLIPS) if kind in ("videos", "resumed") else ("an image", 1)
+        count *= sizes[-1] - sizes[0]
+        each = ", ".join(f"{name} {1e6 * (last[name] - first[name]) / count:.1f}" for name in PROCESSES)
+        print(f"CPU µs for {what}, {run}: {each}")
 
 
 if __name__ == "__main__":
