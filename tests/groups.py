@@ -15,6 +15,7 @@ SLOW_GROUPS = {
     "cluster": (
         "pipeline/cli/",
         "pipeline/engine/test_growing_cluster.py",
+        "pipeline/engine/test_shared_cluster.py",
         "pipeline/test_growing_bucket.py",
     ),
     "formats": (

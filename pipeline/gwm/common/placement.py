@@ -44,7 +44,7 @@ class StagePlacement(WorkerPlacement):
     """Where a stage with a network runs: on a pool of workers that keep it in memory."""
 
     num_actors: int | None = None
-    """The number of workers. By default, the pool fills the cluster, and grows when machines join it."""
+    """The number of workers. By default, the pools of all running jobs fill the cluster in equal shares."""
 
     def __post_init__(self) -> None:
         WorkerPlacement.__post_init__(self)

@@ -19,6 +19,7 @@ from ray.exceptions import RayError
 from ray.job_config import JobConfig
 
 from gwm.common import local_ray
+from gwm.common.console import say_once
 from gwm.common.errors import GwmError
 from gwm.common.placement import ClusterPlacement
 from gwm.common.torch_setup import SPIN_COUNT, usable_gpus
@@ -29,6 +30,8 @@ from gwm_model.errors import first_line
 
 CONNECT_TIMEOUT_S = 10.0
 LOGGERS = ("ray.data", "ray.train")
+OF_SETTINGS = ("ray.data._internal.actor_autoscaler", "ray.data._internal.execution.resource_manager")
+"""The loggers whose warnings say that a job's settings or resources cannot work."""
 JOB_VARIABLE = "RAY_JOB_CONFIG_JSON_ENV_VAR"
 """A variable that Ray sets in a job submitted to a cluster. Such a job's workers inherit its environment."""
 
@@ -42,6 +45,17 @@ its port, and there is no port -1.
 
 LONGEST_TMPDIR = 36
 """The longest usable TMPDIR, in characters. Ray puts sockets below it, and Linux limits a socket's path to 107."""
+
+
+class _WarningsOfSettings(logging.Handler):
+    """Passes on to the user what Ray says in the loggers OF_SETTINGS."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if record.name.startswith(OF_SETTINGS):
+            say_once(f"gwm: Ray warns: {record.getMessage()}")
+
+
+_WARNINGS_OF_SETTINGS = _WarningsOfSettings(logging.WARNING)
 
 
 class _Job(JobConfig):
@@ -70,6 +84,7 @@ def using_ray(at: ClusterPlacement) -> Iterator[None]:
         finally:
             for logger, (handlers, propagate) in loggers.items():
                 logger.propagate = propagate
+                logger.removeHandler(_WARNINGS_OF_SETTINGS)
                 for handler in handlers:
                     logger.addHandler(handler)
 
@@ -122,11 +137,12 @@ def machines() -> list[dict[str, float]]:
 
 
 def silence(name: str) -> None:
-    """Stops a logger from writing to the terminal; it still writes to its log file."""
+    """Stops a logger from writing to the terminal, except warnings about settings; it still writes to its log file."""
     logger = logging.getLogger(name)
     for handler in list(logger.handlers):
         if isinstance(handler, logging.StreamHandler) and not isinstance(handler, logging.FileHandler):
             logger.removeHandler(handler)
+    logger.addHandler(_WARNINGS_OF_SETTINGS)
     logger.propagate = False
 
 

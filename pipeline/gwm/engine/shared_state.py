@@ -7,6 +7,9 @@ from typing import Any
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+NAME = "gwm-shared-state-"
+"""Goes before the ID of a Ray job in the name of its actor."""
+
 
 class SharedState:
     """A Ray actor that holds which workers have started, their progress, and how often each was restarted."""
@@ -49,12 +52,18 @@ def _actor(job_id: str, node_id: str) -> Any:
     here = NodeAffinitySchedulingStrategy(node_id, soft=False)
     actor_class: Any = ray.remote(SharedState)
     return actor_class.options(
-        name=f"gwm-shared-state-{job_id}",
+        name=NAME + job_id,
         get_if_exists=True,
         num_cpus=0,
         max_restarts=-1,
         scheduling_strategy=here,
     ).remote()
+
+
+def running_jobs() -> set[str]:
+    """Returns the IDs of the cluster's Ray jobs that have this actor, which ends with its driver."""
+    actors: list[Any] = ray.util.list_named_actors(all_namespaces=True)
+    return {actor["name"].removeprefix(NAME) for actor in actors if actor["name"].startswith(NAME)}
 
 
 @cache

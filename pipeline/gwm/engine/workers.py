@@ -18,13 +18,12 @@ from typing import Any, ClassVar
 
 import ray
 import ray.data
-from ray.data import ActorPoolStrategy
 
-from gwm.common import local_ray
 from gwm.common.placement import StagePlacement, TaskPlacement, WorkerPlacement
 from gwm.engine.device_faults import after_device_fault, is_fault_of_device
-from gwm.engine.failures import actor_options, task_options
+from gwm.engine.failures import task_options
 from gwm.engine.feed import Feed
+from gwm.engine.pools import Pool
 from gwm.engine.progress_relay import ProgressRelay
 from gwm.engine.resources import cpus_of, fitted_to_machine, torch_device, torch_threads
 from gwm.engine.shared_state import num_restarts
@@ -38,10 +37,6 @@ Row = dict[str, Any]
 
 MAX_BLOCKS = 1024
 """The most Ray blocks for a list of units. In a longer list, several units share a block, and so a worker."""
-SHARE_OF_OTHER_STAGES = 1 / 8
-"""Share of a cluster's CPUs left to the other stages, where a stage's workers compute on CPUs and fill it."""
-WORKER_BYTES = 2 * 2**30
-"""The memory that is assumed for each CPU worker with a network, when a pool is sized to fill the cluster."""
 
 MAX_NEW_PROCESSES = 10
 """How often a worker restarts itself after device faults. Beyond MAX_WORKER_RESTARTS, Ray would end the job."""
@@ -69,10 +64,18 @@ def run_on_ray(
         stack.enter_context(_without_iteration_metrics())
         receive = stack.enter_context(relay.receiving())
         has_begun = stack.enter_context(saying_what_is_missing(lambda: _needs(stages, relay)))
+        pools = {
+            stage: stack.enter_context(Pool.of(place, shares_gpus=not faulty_devices).joined())
+            for stage, place in stages
+            if stage.has_network and isinstance(place, StagePlacement)
+        }
         for first in datasets:
             dataset = first
             for stage, place in stages:
-                dataset = _on_ray(stage, dataset, place, faulty_devices, relay)
+                if stage in pools:
+                    dataset = _on_pool(stage, dataset, pools[stage], faulty_devices, relay)
+                else:
+                    dataset = _in_tasks(stage, dataset, place, relay)
             for row in dataset.iter_rows():
                 has_begun.set()
                 if feed is not None:
@@ -110,31 +113,38 @@ def _needs(stages: Iterable[tuple[Stage[Any, Any], Place]], relay: ProgressRelay
     ]
 
 
-def _on_ray(
+def _on_pool(
     stage: Stage[Any, Any],
     dataset: ray.data.Dataset,
-    place: Place,
+    pool: Pool,
     faulty_devices: Mapping[str, int],
     relay: ProgressRelay,
 ) -> ray.data.Dataset:
-    """Adds the stage to the dataset as an operator, named so that Ray's processes and errors show the stage's name."""
-    if stage.has_network and isinstance(place, StagePlacement):
-        pool = actor_pool(place, is_shared=not faulty_devices)
-        return dataset.map(
-            type(type(stage).__name__, (_NetworkWorker,), {}),
-            fn_constructor_kwargs={
-                "stage": stage,
-                "device": torch_device(place),
-                "num_threads": torch_threads(place),
-                "pool": {
-                    "num_workers": pool["compute"].min_size,
-                    "shares_gpu": 0 < pool.get("num_gpus", 0) < 1,
-                },
-                "faulty": dict(faulty_devices),
-                "relay": relay,
+    """Adds a stage with a network to the dataset, named so that Ray's processes and errors show the stage's name."""
+    options = pool.options()
+    dataset = dataset.map(
+        type(type(stage).__name__, (_NetworkWorker,), {}),
+        fn_constructor_kwargs={
+            "stage": stage,
+            "device": torch_device(pool.place),
+            "num_threads": torch_threads(pool.place),
+            "pool": {
+                "num_workers": options["compute"].initial_size,
+                "shares_gpu": 0 < options.get("num_gpus", 0) < 1,
             },
-            **pool,
-        )
+            "faulty": dict(faulty_devices),
+            "relay": relay,
+        },
+        **options,
+    )
+    pool.keep_to_share(dataset.context)
+    return dataset
+
+
+def _in_tasks(
+    stage: Stage[Any, Any], dataset: ray.data.Dataset, place: Place, relay: ProgressRelay
+) -> ray.data.Dataset:
+    """Adds a stage without a network to the dataset, under the stage's name."""
 
     @wraps(stage.work)
     def operator(row: Row) -> Iterator[Row]:
@@ -155,54 +165,6 @@ def tasks(place: TaskPlacement | WorkerPlacement) -> dict[str, Any]:
     next stage's actors.
     """
     return {"num_cpus": cpus_of(place)} | task_options()
-
-
-def actor_pool(place: StagePlacement, *, is_shared: bool = True) -> dict[str, Any]:
-    """Returns the keyword arguments of Dataset.map for a stage that holds a model: a pool of workers.
-
-    A pool of no stated size has a worker for each GPU share, or for each `num_cpus` of the cluster, and grows
-    with the cluster. On CPUs the workers reserve a little less than they use: an eighth of the CPUs, and at least one,
-    stays for the other stages, which mostly wait. Unless `is_shared`, each GPU has only one worker, because an earlier
-    device fault may have been a lack of memory.
-    """
-    place = place if is_shared else _alone_on_gpus(place)
-    num_actors, num_cpus = place.num_actors, cpus_of(place)
-    if num_actors is None:
-        num_actors, num_cpus = _filled(place)
-    resources = {"num_cpus": num_cpus} | ({"num_gpus": place.num_gpus} if place.num_gpus else {})
-    may_grow = place.num_actors is None and not local_ray.is_own
-    # Ray would queue a second unit at the worker on whose machine it was decoded, while another machine has none. Only
-    # a GPU finishes its units so fast that such a queue pays.
-    is_on_cpu_cluster = not place.num_gpus and not local_ray.is_own
-    compute = ActorPoolStrategy(
-        min_size=num_actors,
-        max_size=None if may_grow else num_actors,
-        max_tasks_in_flight_per_actor=1 if is_on_cpu_cluster else None,
-    )
-    return {"compute": compute, **resources, **actor_options()}
-
-
-def _alone_on_gpus(place: StagePlacement) -> StagePlacement:
-    """Returns a stage's resource request changed to one worker per GPU, if several workers would share a GPU."""
-    share = place.num_gpus or 0
-    if not 0 < share < 1:
-        return place
-    num_actors = None if place.num_actors is None else max(1, int(place.num_actors * share))
-    return replace(place, num_gpus=1.0, num_actors=num_actors)
-
-
-def _filled(place: StagePlacement) -> tuple[int, float]:
-    """Returns the number of workers that fill the cluster, and the CPUs that each reserves."""
-    cluster: dict[str, float] = ray.cluster_resources()  # type: ignore[no-untyped-call]
-    if place.num_gpus:
-        return max(1, int(cluster.get("GPU", 0.0) / place.num_gpus)), cpus_of(place)
-    num_cpus = cluster.get("CPU", 0.0)
-    if not num_cpus:
-        return 1, cpus_of(place)  # the cluster may autoscale
-    room = min(num_cpus / torch_threads(place), cluster.get("memory", 0.0) / WORKER_BYTES)
-    num_actors = max(1, int(room))
-    free = max(0.0, num_cpus - max(1.0, num_cpus * SHARE_OF_OTHER_STAGES))
-    return num_actors, min(cpus_of(place), math.floor(100 * free / num_actors) / 100)
 
 
 class DeviceWorker:

@@ -27,12 +27,13 @@ from gwm.engine import feed, ray_start
 from gwm.engine.executor import Executor
 from gwm.engine.failures import set_data_context, unwrap
 from gwm.engine.feed import Feed
+from gwm.engine.pools import Pool
 from gwm.engine.progress_relay import SECONDS_BETWEEN_REPORTS
 from gwm.engine.ray_start import start_ray
 from gwm.engine.resources import with_devices
 from gwm.engine.run import uses_ray
 from gwm.engine.stage import Stage
-from gwm.engine.workers import actor_pool, run_on_ray
+from gwm.engine.workers import run_on_ray
 from gwm.engine.workload import Workload
 from gwm.formats.dataset import Dataset
 from gwm.inputs.kinds import Kind, Source
@@ -331,7 +332,7 @@ def test_a_round_that_is_broken_off_lists_no_more() -> None:
 
 def test_a_pool_of_no_stated_size_fills_the_cpus_and_leaves_room_for_the_stages_around() -> None:
     num_cpus = int(ray.cluster_resources()["CPU"])
-    words = actor_pool(StagePlacement())
+    words = Pool.of(StagePlacement()).options()
     assert words["compute"] == ray.data.ActorPoolStrategy(size=num_cpus)
     assert num_cpus * words["num_cpus"] <= num_cpus - 1
 

@@ -1,5 +1,6 @@
 """The folder of a Ray that a command starts itself, and what the workers of a cluster are given."""
 
+import logging
 import os
 import tempfile
 from pathlib import Path
@@ -49,3 +50,17 @@ def test_workers_of_a_cluster_spin_shortly_unless_the_user_says_how_they_wait(
     with mock.patch.dict(os.environ, own, clear=True), mock.patch("ray.init") as init:
         ray_start._join("auto")
     assert init.call_args.kwargs["runtime_env"] == (given and {"env_vars": given})
+
+
+def test_only_warnings_about_settings_are_passed_on_from_ray(capsys: pytest.CaptureFixture[str]) -> None:
+    from ray.data._internal.actor_autoscaler.default_actor_autoscaler import logger
+    from ray.data._internal.execution.resource_manager import logger as of_resources
+
+    ray_start.silence("ray.data")
+    logger.warning("It will not allow it to scale up.")
+    of_resources.warning("Resources are not enough.")
+    logging.getLogger("ray.data.dataset").warning("A hint.")
+    assert capsys.readouterr().err.splitlines() == [
+        "gwm: Ray warns: It will not allow it to scale up.",
+        "gwm: Ray warns: Resources are not enough.",
+    ]

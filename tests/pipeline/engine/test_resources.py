@@ -3,7 +3,6 @@
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -26,10 +25,8 @@ from gwm.config import (
     TrainConfig,
 )
 from gwm.engine import resources as found_resources
-from gwm.engine.progress_relay import ProgressRelay
+from gwm.engine.pools import Pool
 from gwm.engine.resources import Machines, flow_network, network_stage, say_device, torch_device, with_devices
-from gwm.engine.stage import Stage
-from gwm.engine.workers import _on_ray, actor_pool
 from gwm.extras.demo.scenes import render_scene, write_davis_layout
 from gwm.extras.evaluate.evaluate import evaluate
 from gwm_model import load_segmenter
@@ -92,9 +89,9 @@ def test_every_network_gets_gpus_where_there_are_any(page: Any, run_of: Any, mac
     assert (place.num_gpus, torch_device(place)) == ({train: 1, segment: 0.25}.get(page, 0.5), "cuda")
     assert place.num_cpus == {train: 8, segment: 1}.get(page, 2)
     if page is not train:
-        words = actor_pool(place)
+        words = Pool.of(place).options()
         assert (words["compute"], words["num_gpus"], words["num_cpus"]) == (
-            ActorPoolStrategy(min_size=8 if page is segment else 4),
+            ActorPoolStrategy(min_size=1, initial_size=8 if page is segment else 4),
             place.num_gpus,
             place.num_cpus,
         )
@@ -141,21 +138,53 @@ def test_workers_share_a_gpu_that_has_cpus_for_them(
     assert (masks.num_gpus, masks.num_cpus) == (0.5 if num_cpus == 4 else 0.25, 1)
 
 
-class HasNetwork(Stage[int, int]):
-    has_network = True
-
-
 def test_a_worker_has_a_gpu_for_itself_once_one_has_failed(machines: Claim) -> None:
     """It may have lacked the memory that others had."""
     machines([{"CPU": 32, "GPU": 2}])
-    dataset: Any = SimpleNamespace(map=lambda _, **words: words)
     for stated, num_workers in ((None, 2), (4, 1), (1, 1)):
         place = StagePlacement(num_gpus=0.25, num_actors=stated)
-        words: Any = _on_ray(HasNetwork(), dataset, place, {"GPU 1": 1}, ProgressRelay())
+        words = Pool.of(place, shares_gpus=False).options()
         assert (words["compute"], words["num_gpus"]) == (
-            ActorPoolStrategy(min_size=num_workers, max_size=stated and num_workers),
+            ActorPoolStrategy(min_size=1, initial_size=num_workers, max_size=stated and num_workers),
             1,
         )
+
+
+@pytest.mark.parametrize(
+    ("devices", "num_workers", "num_cpus"),
+    [
+        (["GPU"], [4], None),
+        (["GPU"] * 3, [2, 1, 1], 8),
+        (["GPU"] * 6, [1] * 6, 4),
+        (["CPU", "GPU"], [12, 4], 12),
+    ],
+)
+def test_the_jobs_of_a_cluster_have_equal_shares(
+    devices: list[str],
+    num_workers: list[int],
+    num_cpus: int | None,
+    machines: Claim,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    machines([{"CPU": 24, "GPU": 4}])
+    keys = [f"gwm-pool {start} {device} job" for start, device in enumerate(devices)]
+    monkeypatch.setattr("gwm.engine.pools._running_pools", lambda: keys)
+    pools = (Pool.of(StagePlacement(num_gpus=float(device == "GPU"))) for device in devices)
+    shares = [replace(pool, key=key).share() for pool, key in zip(pools, keys, strict=True)]
+    assert [share.num_workers for share in shares] == num_workers
+    assert {share.resources and share.resources["CPU"] for share in shares} == {num_cpus}
+
+
+@pytest.mark.parametrize("first", [0, 1, 2, 16])
+def test_a_pool_on_cpus_grows_with_its_cluster_and_leaves_room_for_the_other_stages(
+    first: int, machines: Claim
+) -> None:
+    machines([{"CPU": first}])
+    pool = Pool.of(StagePlacement())
+    assert pool.share().num_workers == max(1, first)
+    machines([{"CPU": 32}])
+    assert pool.share().num_workers == 32
+    assert 32 * pool.num_cpus <= 28
 
 
 @pytest.mark.parametrize(
