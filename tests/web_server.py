@@ -24,6 +24,9 @@ class WebServer(ThreadingHTTPServer):
         """When each was asked, and its headers."""
         self.running: list[None] = []
         self.most_at_once = 0
+        self.wanted_at_once = 0
+        """Requests for a .jpg wait until so many requests have been open at once."""
+        self.are_enough = Event()
         self.is_over = Event()
 
 
@@ -36,6 +39,10 @@ class _Handler(BaseHTTPRequestHandler):
         server.requests.append((time.monotonic(), self.headers))
         server.running.append(None)
         server.most_at_once = max(server.most_at_once, len(server.running))
+        if len(server.running) >= server.wanted_at_once:
+            server.are_enough.set()
+        elif ".jpg" in self.path:
+            server.are_enough.wait(120)
         time.sleep(server.delay_s)
         server.running.pop()
         statuses = {"expired": 403, "missing": 404, "busy": 503}

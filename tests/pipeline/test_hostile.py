@@ -214,7 +214,7 @@ def check_ends(expected: dict[str, str], ends: dict[str, set[str]]) -> None:
 
 
 def test_every_video_is_decoded_or_says_why_not(tmp_path: Path, videos: dict[str, str], stages) -> None:
-    config = stages.config(videos=f"{tmp_path}/videos/films", decode={"timeout_s": 20.0, "max_bytes": 2**28})
+    config = stages.config(videos=f"{tmp_path}/videos/films", decode={"max_bytes": 2**28})
     ends = defaultdict(set)
     for end in stages.pass_on(config, DecodeClip):
         if isinstance(end, Failure):

@@ -30,7 +30,7 @@ from gwm.formats.masks import MaskRow, encode_mask, mask_table
 from gwm.formats.model import Model
 from gwm.inputs.sources import find_videos
 
-LIMITS = DecodeLimits(timeout_s=20.0, max_bytes=2**28)
+LIMITS = DecodeLimits(max_bytes=2**28)
 FLIPPED = "flipped"
 
 

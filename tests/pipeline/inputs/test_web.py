@@ -43,7 +43,8 @@ def test_an_address_that_is_signed_anew_is_the_same_and_others_stay_apart() -> N
 
 
 def test_no_entry_ends_the_job(run_segment: Any, jpegs: list[bytes], tmp_path: Path) -> None:
-    with web_server(jpegs[0], delay_s=0.1) as server:
+    with web_server(jpegs[0]) as server:
+        server.wanted_at_once = 5
         server.files = {"/page.jpg": b"<html>", "/huge.jpg": bytes(2**25 + 1)}
         good = [
             f"{server.url}/{name}"
@@ -53,8 +54,6 @@ def test_no_entry_ends_the_job(run_segment: Any, jpegs: list[bytes], tmp_path: P
             f"{server.url}/expired.jpg": "answers 403 Forbidden",
             f"{server.url}/missing": "answers 404 Not Found",
             f"{server.url}/busy.jpg": "answers 503",
-            f"{server.url}/slow.jpg": "took longer than decode.url_timeout_s (2 s)",
-            f"{server.url}/drips.jpg": "took longer than decode.url_timeout_s (2 s)",
             f"{server.url}/dead.jpg": "sent an incomplete response",
             f"{server.url}/page.jpg": "is not an image",
             f"{server.url}/huge.jpg": "has more than 33,554,432 bytes",
@@ -65,13 +64,24 @@ def test_no_entry_ends_the_job(run_segment: Any, jpegs: list[bytes], tmp_path: P
             f"{'long' * 100}.jpg": "the name is too long",
         }
         (tmp_path / "urls.txt").write_text("\n".join([*bad, *good]))
-        limits = ("decode.url_timeout_s=2", f"decode.max_bytes={2**28}")
+        limits = ("decode.url_timeout_s=600", f"decode.max_bytes={2**28}")
         done = run_segment(tmp_path / "urls.txt", *limits, "chunk_images=32")
     assert done.code == 2
     assert {key for key, row in done.by_key.items() if row["mask_rle"]} == {*good}
     assert not {url: done.by_key[url]["error"] for url in bad if bad[url] not in done.by_key[url]["error"]}
     assert server.most_at_once > 4
     assert (server.asked.count("/thumb.php"), server.asked.count("/busy.jpg")) == (1, 3)
+
+
+def test_no_slow_server_ends_the_job(run_segment: Any, jpegs: list[bytes], tmp_path: Path) -> None:
+    (tmp_path / "good.jpg").write_bytes(jpegs[0])  # it has no time limit, which a busy machine could exceed
+    with web_server(jpegs[0] + bytes(10**6)) as server:
+        slow = [f"{server.url}/slow.jpg", f"{server.url}/drips.jpg"]
+        (tmp_path / "urls.txt").write_text("\n".join([*slow, "good.jpg"]))
+        done = run_segment(tmp_path / "urls.txt", "decode.url_timeout_s=0.5")
+    assert done.code == 2
+    assert done.by_key["good.jpg"]["mask_rle"]
+    assert all("took longer than decode.url_timeout_s (0.5 s)" in done.by_key[url]["error"] for url in slow)
 
 
 def write_list(path: Path, url: str, signature: str, second: str = "") -> None:

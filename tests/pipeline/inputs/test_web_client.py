@@ -1,5 +1,6 @@
 """Which addresses gwm connects to, its manners, and its memory. No connection leaves loopback, whatever gwm does."""
 
+import asyncio
 import gzip
 import socket
 import subprocess
@@ -7,6 +8,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -61,7 +63,7 @@ def private() -> Iterator[WebServer]:
 
 
 def as_image(url: str) -> bytes:
-    return read_input(url, max_bytes=1000, timeout_s=5)
+    return read_input(url, max_bytes=1000, timeout_s=600)
 
 
 def as_video(url: str) -> bytes:
@@ -203,9 +205,17 @@ def test_a_host_is_left_alone_for_as_long_as_it_asks(
     monkeypatch.setattr(web, "RETRY_AFTER_S", ())
     public.answers["/a.jpg"] = [(429, {"Retry-After": "1"})]
     public.answers["/c.jpg"] = [(503, {"Retry-After": "Fri, 01 Jan 2100 00:00:00 GMT"})]
-    a, b, _, d = fetch_all([f"{public.url}/{name}.jpg" for name in "abcd"], timeout_s=0.9, max_bytes=100)
+    deadlines, sleep = [], asyncio.sleep
+
+    async def noting_sleep(seconds: float) -> None:
+        deadlines.append(web_client.DEADLINE.get().when())
+        await sleep(seconds)
+
+    monkeypatch.setattr(web_client, "asyncio", SimpleNamespace(**vars(asyncio) | {"sleep": noting_sleep}))
+    a, b, _, d = fetch_all([f"{public.url}/{name}.jpg" for name in "abcd"], timeout_s=600, max_bytes=100)
     assert ("429" in str(a), b, "asks gwm to wait" in str(d)) == (True, b"public", True)
     assert public.requests[1][0] - public.requests[0][0] >= 1
+    assert not any(deadlines)  # the pause does not count against the download's time limit
     assert "/d.jpg" not in public.asked
 
 
@@ -292,7 +302,7 @@ def test_downloads_ahead_share_a_budget(
         server.content = gzip.compress(bytes(size)) if is_packed else bytes(size)
         server.answers["/a.jpg"] = [(200, {"Content-Encoding": "gzip"} if is_packed else {})]
     urls = [f"{server.url}/a.jpg?{number}" for server in (public, private) for number in range(12)]
-    downloads = Downloads(urls, timeout_s=30, max_bytes=size)
+    downloads = Downloads(urls, timeout_s=600, max_bytes=size)
     for number, url in enumerate(urls):
         assert downloads.result(url) == bytes(size)
         assert len(public.asked) + len(private.asked) <= number + 1 + 2 + 3  # itself, the budget, the slots

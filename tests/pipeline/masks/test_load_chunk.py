@@ -144,7 +144,7 @@ def test_photographs_on_s3_are_requested_together_and_load_as_those_of_a_folder(
         name = target.rpartition("/")[2]
         if loader and name in ("a.png", "b.png", "c.png", "d.png"):
             with suppress(BrokenBarrierError):
-                together.wait(timeout=20)
+                together.wait(timeout=120)
         return (416, "InvalidRange") if method == "GET" and name in ("empty.png", "_SUCCESS") else None
 
     with fault_proxy(s3_server, Faults(refuse=as_aws)) as proxy:

@@ -17,7 +17,7 @@ from gwm.config import ServeConfig
 from gwm.extras.serve.serve import make_app
 from gwm.formats.masks import decode_mask
 
-LIMITS = {"max_bytes": 100_000, "max_requests": 3, "timeout_s": 0.5}
+LIMITS = {"max_bytes": 100_000, "max_requests": 3, "timeout_s": 600}
 Client = TestClient[Any, Any]
 
 
@@ -72,25 +72,43 @@ def test_an_image_is_answered_with_a_mask_a_cutout_or_json(find: gwm.Finder, pho
 def test_what_cannot_be_answered_gets_one_sentence_and_others_go_on(
     find: gwm.Finder, photograph: bytes
 ) -> None:
+    async def ask(client: Client) -> None:
+        has_begun, may_end = asyncio.Event(), asyncio.Event()
+
+        async def stalled() -> AsyncIterator[bytes]:
+            yield photograph[:900]
+            has_begun.set()
+            await may_end.wait()
+            yield photograph[900:]
+
+        async def said(data: object) -> tuple[int, str]:
+            answer = await client.post("/mask", data=data)
+            return answer.status, "" if answer.status == 200 else await answer.text()
+
+        slow = asyncio.create_task(said(stalled()))
+        await has_begun.wait()
+        assert await asyncio.gather(said(photograph[:900]), said(photograph)) == [
+            (400, "The image is not an image that can be read: it is cut off."),
+            (200, ""),
+        ]
+        assert await said(bytes(100_001)) == (413, "An upload has at most 100,000 bytes.")
+        may_end.set()
+        assert await slow == (200, "")
+
+    talk(find, ask)
+
+
+def test_an_endless_upload_is_ended(find: gwm.Finder) -> None:
     async def endless() -> AsyncIterator[bytes]:
         while True:
             yield b"x"
             await asyncio.sleep(0.05)
 
     async def ask(client: Client) -> None:
-        async def said(data: object) -> tuple[int, str]:
-            answer = await client.post("/mask", data=data)
-            return answer.status, "" if answer.status == 200 else await answer.text()
+        answer = await client.post("/mask", data=endless())
+        assert (answer.status, await answer.text()) == (408, "The upload took longer than 0.5 s.")
 
-        answers = await asyncio.gather(said(endless()), said(photograph[:900]), said(photograph))
-        assert answers == [
-            (408, "The upload took longer than 0.5 s."),
-            (400, "The image is not an image that can be read: it is cut off."),
-            (200, ""),
-        ]
-        assert await said(bytes(100_001)) == (413, "An upload has at most 100,000 bytes.")
-
-    talk(find, ask)
+    talk(find, ask, timeout_s=0.5)
 
 
 def test_too_many_uploads_at_once_are_told_to_come_again(find: gwm.Finder, photograph: bytes) -> None:
@@ -100,7 +118,7 @@ def test_too_many_uploads_at_once_are_told_to_come_again(find: gwm.Finder, photo
         assert {*statuses} == {200, 503}
         assert answers[statuses.index(503)].headers["Retry-After"]
 
-    talk(find, ask, max_requests=1, timeout_s=60)
+    talk(find, ask, max_requests=1)
 
 
 def test_a_model_that_is_not_there_is_one_message(capfd: pytest.CaptureFixture[str]) -> None:
@@ -151,4 +169,4 @@ def test_forms_that_are_made_by_hand(find: gwm.Finder, photograph: bytes) -> Non
             answer = await client.post("/mask", data=damaged.tobytes(), headers={"Content-Type": form})
             assert answer.status == 400, damaged.tobytes()
 
-    talk(find, ask, timeout_s=60)
+    talk(find, ask)
