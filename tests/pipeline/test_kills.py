@@ -222,8 +222,8 @@ def test_an_interrupted_run_says_so_and_a_rerun_goes_on(references: dict[str, Jo
         process.send_signal(number)
         _, errors = process.communicate(timeout=PATIENCE_S)
         assert (process.returncode, errors.splitlines()[-1]) == (130, GOES_ON)
-        assert before.items() < job.shards().items()
-    assert job.shards().items() <= references["prepare"].shards().items()
+        # Work is left: the command has stopped, and has not merely ended with that code.
+        assert before.items() < job.shards().items() < references["prepare"].shards().items()
 
 
 @pytest.mark.slow

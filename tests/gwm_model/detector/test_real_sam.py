@@ -84,7 +84,7 @@ def test_boxes_teach_which_objects_are_meant(
     assert finder.segmenter.calibration == fitted.calibration
     (found,) = finder.segment([finder.downscaler(new.image)], [(180, 180)])
     assert len(found.boxes) == 5
-    assert np.median(found.confidences) > MIN_CONFIDENCE
+    assert (found.confidences >= MIN_CONFIDENCE).sum() >= 4
     assert ious(new.boxes, found.boxes).max(1).min() > 0.5
     (redrawn,) = replace(finder, refine=RefineConfig(method="sam2")).segment([new.image], [(180, 180)])
     assert iou(redrawn.masks.any(0), new.image[..., 0] > 200) > 0.9

@@ -3,6 +3,7 @@
 import subprocess
 import sys
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -17,11 +18,13 @@ from gwm.formats.masks import MaskRow, mask_rows
 from gwm.inputs.kinds import Source
 from gwm.media.frames import channels_last, probed_frames
 from gwm_model.detector.appearance import DESCRIPTOR_LENGTH, appearance_descriptors, appearances_of
+from gwm_model.detector.compact.masks import CompactOutput
 from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.compact.network import CompactNetwork
 from gwm_model.detector.compact.recipes import LIGHT
 from gwm_model.detector.compact.scale import Pyramid
 from gwm_model.detector.objects import Instance
+from gwm_model.extras.tracks import evidence
 
 
 @pytest.fixture
@@ -61,6 +64,8 @@ def test_frames_get_the_objects_of_gwm_load_and_are_tracked_by_their_stored_appe
 ) -> None:
     video = make_video(num_frames=6)
     monkeypatch.delattr(stages, "as_detections")  # which needs the pixels of every frame
+    # Random boxes all lie on each other. The next test has objects that must get a track under that rule too.
+    monkeypatch.setattr(evidence, "EVIDENCE", replace(evidence.EVIDENCE, max_covered_share=1.0))
 
     def segment(**tracks: float) -> list[MaskRow]:
         options = {
@@ -81,7 +86,7 @@ def test_frames_get_the_objects_of_gwm_load_and_are_tracked_by_their_stored_appe
         instances = find(image).instances or []
         appearances = appearances_of(instances, find.object_finder.downscaler(image), (48, 64))
         assert len(instances) > 1
-        assert any(record.id for record in row.objects)  # random boxes that lie on others get no track
+        assert all(record.id for record in row.objects)
         assert {record.box: record.appearance for record in row.objects} == {
             instance.box: appearance for instance, appearance in zip(instances, appearances, strict=True)
         }
@@ -91,6 +96,41 @@ def test_frames_get_the_objects_of_gwm_load_and_are_tracked_by_their_stored_appe
         assert {each.rle: each.appearance for each in again.objects} == {
             each.rle: each.appearance for each in row.objects
         }
+
+
+@pytest.mark.usefixtures("without_ray")
+@pytest.mark.parametrize(
+    "covered_px",
+    [
+        0,
+        4,
+        pytest.param(
+            7,
+            marks=pytest.mark.xfail(
+                strict=True, reason="a confident object is dropped if another covers 40 % of it"
+            ),
+        ),
+    ],
+)
+def test_a_cow_her_calf_and_a_dog_each_keep_a_track(
+    covered_px: int,
+    model: Path,
+    make_video: Callable[..., Path],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The calf is 16 pixels wide, and the cow's box covers `covered_px` of them."""
+    cow = Instance(np.ones((24, 16), bool), 2, 4, 0.95, extent=(2, 4, 18 + covered_px, 28))
+    calf = Instance(np.ones((16, 16), bool), 18, 10, 0.84)
+    dog = Instance(np.ones((10, 10), bool), 50, 34, 0.8)
+    monkeypatch.setattr(CompactOutput, "decode", lambda *_: [cow, calf, dog])
+    options = {"write_objects": True, "write_files": False, "report": {"num_samples": 0}}
+    gwm.segment(make_video(num_frames=6), tmp_path / "masks", model=model, **options)
+    output = Dataset.read(str(tmp_path / "masks"), kind="masks")
+    rows = [row for entry in output.entries() for row in mask_rows(output.read_shard(entry.unit))]
+    ids = [{record.box: record.id for record in row.objects} for row in rows]
+    assert ids == [ids[0]] * 6
+    assert sorted(ids[0][animal.box] for animal in (cow, calf, dog)) == [1, 2, 3]
 
 
 def test_a_sample_of_a_smaller_copy_describes_an_object_as_all_its_pixels_do() -> None:
