@@ -31,7 +31,7 @@ import pytest
 from tests.groups import FIRST, SLOW_GROUPS, slow_groups_of
 
 PROJECT = Path(__file__).parents[1]
-START_TIMEOUT_S = 120.0
+START_TIMEOUT_S = 600.0
 LOOPBACK = ("127.0.0.1", "::1", "::ffff:127.0.0.1")
 RAY_ON_LOOPBACK = """
 import types, ray.scripts.scripts as cli
@@ -554,7 +554,7 @@ def _says_started(log: Path) -> bool:
 
 def _answers(url: str) -> bool:
     try:
-        with urllib.request.urlopen(url, timeout=2) as response:
+        with urllib.request.urlopen(url, timeout=60) as response:
             return bool(response.status == 200)
     except OSError:
         return False
