@@ -114,6 +114,8 @@ class EstimateFlow(Stage[Clip, Clip]):
             raise ValueError("a clip must be decoded first")
         indices = list(unit.own_places)  # of the frames that get flow
         exists = {gap: _has_target(indices, gap, shot) for gap in self._config.estimate_flow.gaps}
+        if isinstance(self._source, FlowFiles):
+            exists = dict(self._source.frames_with_flow(unit, exists))
         is_whole_video = unit.video_units == 1
         if is_whole_video and not any(has_flow.any() for has_flow in exists.values()):
             raise UnitError(

@@ -17,6 +17,7 @@ from gwm.engine.resources import num_cpus_at
 from gwm.engine.run import Run
 from gwm.engine.workload import Workload
 from gwm.flow.bundles import VideoGroup, in_groups
+from gwm.flow.changed_files import remove_changed_clips
 from gwm.flow.decode_clip import DecodeClip
 from gwm.flow.estimate_flow import EstimateFlow, with_shared_weights
 from gwm.flow.plan_clips import PlanClips
@@ -83,6 +84,7 @@ def _even_sampling_px(config: PrepareConfig, videos: JobInputs, existing: Datase
 
 def compute_flow(run: Run, job: Job[PrepareConfig], videos: JobInputs, workload: Workload) -> dict[str, Any]:
     """Computes the optical flow that the output still lacks, as Parquet files; returns the run's summary."""
+    remove_changed_clips(job.output, job.config, videos)
     job_with_weights = job if is_one_machine(job.config.placement) else with_shared_weights(job)
     stages = (
         PlanClips(job),  # a video -> its clips; reads packets

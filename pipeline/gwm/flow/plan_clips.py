@@ -33,6 +33,7 @@ from gwm.engine.stage import Stage
 from gwm.flow.bundles import Planned, VideoGroup, in_bundles
 from gwm.flow.keyframes import Gops
 from gwm.formats.dataset import unit_id
+from gwm.formats.flow_folders import ExportedFlow, files_stamp, record_stamp
 from gwm.formats.manifest import ShardEntry
 from gwm.inputs.files import with_size
 from gwm.inputs.kinds import Source
@@ -65,6 +66,7 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
         self._output = job.output
         self._fingerprint = job.unit_fingerprint
         self._roi = RegionsOfInterest.of(job.output)
+        self._exported = ExportedFlow(job.config.estimate_flow)
 
     def __call__(self, unit: Input | VideoGroup | Ended | Bundle) -> Iterator[Any]:
         """Plans an input; or each video of a group, whose clips it yields in bundles."""
@@ -84,6 +86,8 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
     def work(self, unit: Input) -> Iterator[UnitGroup[Clip]]:
         """Yields the clips of a video, or of an archive's videos, in groups of consecutive clips."""
         source = with_size(unit.sources[0])
+        if self._config.estimate_flow.files is not None and not unit.begun:
+            record_stamp(self._output, source, files_stamp(self._config.estimate_flow, source))
         whole = whole_unit(self._unit_id(source, "video"), source)
         if source.kind == "archive":
             plans = self._plan_archive(source, whole, unit.begun)
@@ -128,7 +132,9 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
         decode = self._config.decode
         gaps = self._config.estimate_flow.gaps
         selected = index.selected(decode)
-        if len(selected) <= min(abs(gap) for gap in gaps):
+        has_pair = len(selected) > min(abs(gap) for gap in gaps)
+        has_exported_frame = len(selected) > 0 and self._exported.has_video(source.name)
+        if not (has_pair or has_exported_frame):
             count = counted(len(selected), "frame")
             raise UnitError(
                 f"{source.name} has {count} to use, so there is no pair of frames to estimate flow for"

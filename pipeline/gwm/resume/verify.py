@@ -24,7 +24,7 @@ from gwm_model.errors import first_line
 COMMANDS = {"flow": "gwm prepare", "masks": "gwm segment"}
 """The command that writes each kind of dataset that has shards."""
 OURS = re.compile(
-    r"ledger/checked(-tiffs)?/[0-9a-f]+|dataset\.json|ledger/[^/]+\.parquet"
+    r"ledger/checked(-tiffs|-flow-files)?/[0-9a-f]+|dataset\.json|ledger/[^/]+\.parquet"
     r"|(summary|progress)[-\w]*\.json|(shards|skipped)/[^/]+\.parquet"
     r"|quarantine/[^/]+\.json|mlflow\.db(-\w+)?|mlflow_artifacts/.+|report\.html|(model|models)/.+|.+\.(png|mp4|mov)"
     r"|(.*/)?\.gwm_(export|replaced|files).*"

@@ -1,6 +1,7 @@
 """Flow that other tools made: Middlebury's .flo and KITTI's PNG, alone and as a dataset to train from."""
 
 import re
+import shutil
 import struct
 from pathlib import Path
 
@@ -9,10 +10,21 @@ import numpy as np
 import pyarrow.parquet as pq
 import pytest
 
+from gwm.cli.main import main
+from gwm.commands.prepare import prepare
 from gwm.common.errors import UnitError
-from gwm.flow.flow_files import decode_flo, decode_kitti, encode_flo, encode_kitti, read_flow_file
+from gwm.flow.flow_files import (
+    decode_flo,
+    decode_kitti,
+    encode_flo,
+    encode_kitti,
+    read_dense_flow,
+    read_flow_file,
+)
+from gwm.formats.dataset import Dataset
 from gwm.formats.flow_reader import FrameReader, open_flow_dataset
 from gwm.formats.flow_record import decode_flow
+from gwm.resume.verify import OURS
 
 
 def on_the_grid(seed: int = 0, height_px: int = 6, width_px: int = 9) -> np.ndarray:
@@ -100,7 +112,10 @@ def test_training_reads_imported_flow_exactly(stages, make_frame_folder, tmp_pat
         (None, r"there is no .*bear/00002.flo or .png"),
         (b"x", r"00002.flo is not a flow file"),
         (encode_flo(on_the_grid()), r"bear has flow files of different sizes"),
-        (encode_flo(np.full((2, 48, 64), np.nan, np.float32)), r"00002.flo has pixels without flow"),
+        (
+            encode_flo(np.full((2, 48, 64), np.nan, np.float32)),
+            r"00002.flo has pixels without flow, 100% .* sparse",
+        ),
     ],
 )
 def test_flow_that_is_not_all_there_fails_its_clip(stages, make_frame_folder, tmp_path, content, said):
@@ -114,3 +129,94 @@ def test_flow_that_is_not_all_there_fails_its_clip(stages, make_frame_folder, tm
     (outcome,) = stages.run(config)
     assert outcome.status == "quarantined"
     assert re.search(said, outcome.reason)
+
+
+def test_a_few_pixels_without_flow_get_that_of_their_neighbours(tmp_path):
+    flow = np.zeros((2, 20, 30), np.float32)
+    flow[0, :, 15:], flow[1, 10:] = 3, -2
+    holed = flow.copy()
+    holed[:, :4, 22:] = holed[:, 14:18, 2:8] = np.nan
+    holed[1, 0, 0] = np.inf
+    for name, encode in (("a.flo", encode_flo), ("a.png", encode_kitti)):
+        (tmp_path / name).write_bytes(encode(holed))
+        assert np.array_equal(read_dense_flow(str(tmp_path / name)), flow)
+
+
+def write_steady_flow(root: Path, numbers: range, right_px: float) -> None:
+    """Writes the flow of `moving_texture`, which is right with -2 px."""
+    (root / "Flows_gap1/bear").mkdir(parents=True, exist_ok=True)
+    flow = np.stack([np.full((48, 64), right_px), np.full((48, 64), -1)]).astype(np.float32)
+    for number in numbers:
+        (root / f"Flows_gap1/bear/{number:05d}.flo").write_bytes(encode_flo(flow))
+
+
+@pytest.mark.usefixtures("without_ray")
+@pytest.mark.parametrize("is_archive", [False, True])
+def test_a_rerun_reads_the_clips_of_changed_files_again(
+    stages, make_frame_folder, tmp_path, capfd, is_archive
+):
+    frames = make_frame_folder("bear", num_frames=24)
+    files = tmp_path / "Flows_gap1"
+    config = stages.config(estimate_flow={"files": str(files), "gaps": (1,)})
+    if is_archive:
+        shutil.make_archive(str(frames.parent / "pack"), "zip", frames.parent, "bear")
+        shutil.rmtree(frames)
+        (files / "pack.zip").mkdir(parents=True)
+        (files / "pack.zip/bear.frames").symlink_to(files / "bear")
+
+    def run() -> tuple[int, int, str]:
+        units = prepare(config)["units"]
+        return units["done"], units["quarantined"], capfd.readouterr().err
+
+    write_steady_flow(tmp_path, range(8), -2)
+    write_steady_flow(tmp_path, range(8, 20), 2)
+    *counts, said = run()
+    assert (counts, said.count("do not fit their frames. Probably their horizontal direction")) == ([2, 1], 1)
+    assert run()[:2] == (0, 1)
+
+    write_steady_flow(tmp_path, range(23), -2)  # the first clip's are only touched
+    *counts, said = run()
+    assert (counts, "have changed" in said, "do not fit" in said) == ([2, 0], True, False)
+    table = stages.table(config)
+    assert {flow[0] for flow in table["flow_p1"].to_pylist()[:-1]} == {-2 * 64}
+
+    (stamp,) = Path(config.output).glob("ledger/checked-flow-files/*")
+    assert OURS.fullmatch(str(stamp.relative_to(config.output)))
+    stamp.unlink()  # as in an output of an earlier version
+    (files / "bear/00003.flo").unlink()
+    assert run()[:2] == (0, 0)
+    assert stages.table(config).equals(table)
+
+
+@pytest.mark.usefixtures("without_ray")
+@pytest.mark.parametrize(
+    "words",
+    [
+        ["max_frames=1"],
+        ["max_frames=2"],
+        ["max_frames=7"],
+        ["decode.clip_frames=4", "decode.max_clips=2"],
+        ["decode.stride=3"],
+    ],
+)
+def test_an_export_of_some_frames_is_read_back_whole(make_video, tmp_path, capfd, words):
+    video, common = make_video(), ["decode.short_side_px=48", "tracking.uri=none"]
+    assert (
+        main(["prepare", str(video), f"{tmp_path}/flow", "estimate_flow.estimator=dis", *common, *words]) == 0
+    )
+    assert main(["export", f"{tmp_path}/flow", f"{tmp_path}/files", "format=flo"]) == 0
+    files = f"estimate_flow.files={tmp_path}/files/Flows_gap{{gap}}"
+    assert (
+        main(["prepare", f"{tmp_path}/files/JPEGImages", f"{tmp_path}/again", files, "frames=true", *common])
+        == 0
+    )
+    assert "do not fit" not in capfd.readouterr().err
+
+    def flows(name: str) -> list[dict]:
+        shards = map(pq.read_table, Dataset(url=f"{tmp_path}/{name}").shards())
+        rows = sorted(
+            (row for shard in shards for row in shard.to_pylist()), key=lambda row: row["frame_index"]
+        )
+        return [{column: row[column] for column in row if "flow_" in column} for row in rows]
+
+    assert flows("again") == flows("flow")
