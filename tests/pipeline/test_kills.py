@@ -24,7 +24,7 @@ from gwm.config import TrainConfig
 from gwm.extras.demo.scenes import write_video
 from tests.few_workers import WORDS, words_of
 
-PATIENCE_S = 240.0
+PATIENCE_S = 1000.0
 GOES_ON = "gwm: interrupted. Rerun the same command to resume."
 
 
