@@ -330,6 +330,7 @@ def test_an_export_replaces_its_predecessor_unless_that_was_edited(
 def test_the_files_of_released_versions_are_recognised() -> None:
     outputs = [record.parent for record in (PROJECT / "tests").glob("released*/**/dataset.json")]
     files = {file for output in outputs for file in output.rglob("*") if file.is_file()}
+    files = {file for file in files if ".gwm_files" not in file.parts}  # the receipts themselves
     cut_down = ("head.safetensors", ".xz", ".png")  # tests build models from these; masks need their rows
     assert len(files) > 200
     for output in outputs:

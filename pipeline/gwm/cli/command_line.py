@@ -12,6 +12,7 @@ from gwm.common.errors import GwmError
 from gwm.common.load_config import TO_BE_GIVEN, load_config, merged_values
 from gwm.config import DecodeLimits
 from gwm.formats.dataset import kind_of
+from gwm.formats.output_kinds import check_kind
 from gwm.inputs.files import is_there
 from gwm.inputs.kinds import IMAGE_SUFFIXES, VIDEO_SUFFIXES, is_web
 from gwm.inputs.sources import find_images, matched_by
@@ -87,8 +88,9 @@ def _refuse_mistakes(command: str, config: Any) -> None:
     if command in RESULTS:
         better = beside(source, _ending(command, {}))
         _refuse_output(source, config.output, better)
-        if command in MEDIA_COMMANDS:
-            _refuse_mixture(source, config.output, better)
+    check_kind(command, config.output)
+    if command in MEDIA_COMMANDS:
+        _refuse_mixture(source, config.output, better)
 
 
 def _is_input(command: str, place: str) -> bool:

@@ -179,6 +179,9 @@ def demo(
     if paper:  # it starts a Ray of its own, whose settings Ray reads when it is imported
         os.environ.pop("RAY_ADDRESS", None)
     keep_ray_to_this_machine(None)
+    from gwm.formats.output_kinds import check_kind
+
+    check_kind("demo", output)
     return _run_and_show(
         lambda: import_command("demo")(output=output, videos=videos, paper=paper),
         videos or "rendered videos",
@@ -292,9 +295,11 @@ def _run_command(name: str, words: list[str], path: str | None, print_config: bo
 
     def run() -> Mapping[str, Any]:
         from gwm.cli.unfinished import wait_for_earlier_jobs  # it loads the codecs
+        from gwm.engine.marking import marked
 
-        wait_for_earlier_jobs(name, config)
-        summary = import_command(name)(config)
+        with marked(name, config):  # already while it waits, and while its libraries are imported
+            wait_for_earlier_jobs(name, config)
+            summary = import_command(name)(config)
         warn_of_idle_options(config, words, summary)
         return summary
 

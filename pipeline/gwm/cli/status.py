@@ -13,10 +13,25 @@ from rich.table import Table
 
 from gwm.common.console import print_result, printable, without_secrets
 from gwm.common.errors import GwmError, parsing
-from gwm.engine.progress import PROGRESS_FILE, SILENT_AFTER_S, progress_files, read_progress
+from gwm.engine.liveness import HEARTBEAT_S, SECONDS_BETWEEN_LOOKS, SILENT_AFTER_S, may_be_alive
+from gwm.engine.marking import inputs_url
+from gwm.formats.job_states import (
+    PROGRESS_FILE,
+    JobState,
+    missing_parts,
+    progress_files,
+    read_progress,
+    read_states,
+    state_from_progress,
+)
+from gwm.formats.record import read_record
 from gwm.io import storage
+from gwm.resume.shares import parse_part
 
 Line = dict[str, Any]
+
+WATCHED_S = 2.5 * HEARTBEAT_S
+"""How long a state whose time is far from this machine's is watched for a change, before its job is called silent."""
 
 
 def show_jobs(address: str | None) -> None:
@@ -45,8 +60,52 @@ def show_jobs(address: str | None) -> None:
 
 
 def show_outputs(urls: Sequence[str]) -> None:
-    """Prints each output folder's progress: counts of work by status, the rate, and the remaining time."""
-    _show("outputs", [job_status(url, name) for url in urls for name in _progress_files(url)])
+    """Prints a row for each job of these outputs: counts of work by status, the rate, and the remaining time."""
+    _show("outputs", [line for url in urls for line in output_status(url)])
+
+
+def output_status(url: str) -> list[Line]:
+    """Returns the rows of an output's jobs, and of the parts that they lack. Raises GwmError if it has no job."""
+    jobs, silent = _watched_states(url)
+    if not jobs:
+        return [job_status(url, name) for name in _progress_files(url)]  # it names the damaged file
+    record = read_record(url)
+    root = record.root if record else ""
+    # Of several runs of one job, the last in this order is shown.
+    rows = [(job, "finished") for job in jobs if job.state == "finished"]
+    rows += [(job, "not started") for job in missing_parts(jobs)]
+    rows += [(job, "interrupted") for job in jobs if job.state != "finished" and not may_be_alive(job)]
+    rows += [(job, _silence(job)) for job in silent]
+    rows += [(job, "running") for job in jobs if may_be_alive(job) and job not in silent]
+    is_shared = len({inputs_url(job, root) for job in jobs} - {""}) > 1
+    lines = {}
+    for job, state in rows:
+        inputs = inputs_url(job, root)
+        lines[inputs, *reversed(parse_part(job.part))] = _line(url, job, state, inputs if is_shared else "")
+    return [lines[key] for key in sorted(lines)]
+
+
+def _watched_states(url: str) -> tuple[list[JobState], list[JobState]]:
+    """Returns the states of an output's jobs, and those that say that they run but do not change.
+
+    A recent time in a state spares the watching. An old one proves nothing, because the clocks may differ.
+    """
+    jobs = read_states(url)
+    silent = [job for job in jobs if may_be_alive(job) and abs(_age_s(job)) > SILENT_AFTER_S]
+    end_s = time.monotonic() + WATCHED_S
+    while silent and time.monotonic() < end_s:
+        time.sleep(SECONDS_BETWEEN_LOOKS)
+        jobs = read_states(url)
+        silent = [job for job in silent if job in jobs]
+    return jobs, silent
+
+
+def _age_s(job: JobState) -> float:
+    return time.time() - float(job.progress.get("updated", 0))
+
+
+def _silence(job: JobState) -> str:
+    return f"silent for {max(_age_s(job), WATCHED_S):.0f} s"
 
 
 def _progress_files(url: str) -> list[str]:
@@ -59,25 +118,30 @@ def _progress_files(url: str) -> list[str]:
 
 
 def job_status(url: str, name: str) -> Line:
-    """Returns one row of `gwm status`, from the progress file `name` in the output at `url`."""
-    shown = without_secrets(storage.absolute(url))
-    progress = read_progress(url, name)
-    with parsing(f"{shown}/{name}"):
-        is_finished, quarantined = progress["state"] == "finished", progress.get("units_quarantined", 0)
-        silence_s = time.time() - progress["updated"]
-        is_silent = not is_finished and silence_s > SILENT_AFTER_S
-        return {
-            "output": shown,
-            "command": progress["command"],
-            **({"part": name[len("progress-") : -len(".json")]} if name != PROGRESS_FILE else {}),
-            "state": f"silent for {silence_s:.0f} s" if is_silent else progress["state"],
-            "unit": progress["unit"],
-            "done": progress["done"] - quarantined,
-            "quarantined": quarantined,
-            "total": progress["done"] if is_finished else progress["total"],
-            "per_s": progress["per_s"],
-            "left_s": 0.0 if is_finished else progress["left_s"],
-        }
+    """Returns a row like those of `gwm status`, from the progress file `name` alone."""
+    with parsing(f"{without_secrets(storage.absolute(url))}/{name}"):
+        job = state_from_progress(name, read_progress(url, name))
+        is_silent = job.state == "running" and _age_s(job) > SILENT_AFTER_S
+        return _line(url, job, _silence(job) if is_silent else job.state)
+
+
+def _line(url: str, job: JobState, state: str, inputs: str = "") -> Line:
+    """Returns a job's row. One that has not begun its work has no counts."""
+    progress, is_finished = job.progress, state == "finished"
+    done, quarantined = progress.get("done", 0), progress.get("units_quarantined", 0)
+    return {
+        "output": without_secrets(storage.absolute(url)),
+        "command": job.command,
+        **({"inputs": inputs} if inputs else {}),
+        **({"part": job.part.replace("/", "-of-")} if job.part else {}),
+        "state": state,
+        "unit": progress.get("unit"),
+        "done": done - quarantined,
+        "quarantined": quarantined,
+        "total": done if is_finished else progress.get("total"),
+        "per_s": progress.get("per_s"),
+        "left_s": 0.0 if is_finished else progress.get("left_s"),
+    }
 
 
 def _show(title: str, lines: Sequence[Line]) -> None:
@@ -86,7 +150,9 @@ def _show(title: str, lines: Sequence[Line]) -> None:
         for line in lines:
             print_result(json.dumps(line) + "\n")
         return
-    table = Table(*(lines[0] if lines else ["none"]), title=title, title_justify="left")
+    columns = [*dict.fromkeys(key for line in sorted(lines, key=len, reverse=True) for key in line)]
+    table = Table(*(columns or ["none"]), title=title, title_justify="left")
     for line in lines:
-        table.add_row(*("" if value is None else escape(printable(str(value))) for value in line.values()))
+        values = (line.get(column) for column in columns)
+        table.add_row(*("" if value is None else escape(printable(str(value))) for value in values))
     Console().print(table)

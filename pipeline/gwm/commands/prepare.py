@@ -4,6 +4,7 @@ from typing import Any
 
 from gwm.common.errors import GwmError
 from gwm.config import PrepareConfig
+from gwm.engine.marking import marks_output
 from gwm.engine.run import SharedOptions, open_run
 from gwm.engine.workload import Workload
 from gwm.flow.estimate_flow import open_flow_source
@@ -13,10 +14,12 @@ from gwm.resume.to_do import JobInputs
 from gwm.roi import RegionsOfInterest
 
 
+@marks_output
 def prepare(config: PrepareConfig) -> dict[str, Any]:
     """Writes the flow of all videos as shards; returns the summary. A rerun does only what is missing."""
     # Whatever cannot work is refused here, before anything is written.
     videos = JobInputs(config)
+    next(iter(videos), None)  # raises if the path is mistyped
     config = with_sampling(config, videos)
     videos.config = config
     open_flow_source(config, "cpu")  # the network has its weights; no cluster was joined for this

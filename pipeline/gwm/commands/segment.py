@@ -9,6 +9,7 @@ from gwm.common.errors import GwmError
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.job_run import JobRun
+from gwm.engine.marking import marks_output
 from gwm.engine.run import Run, open_run
 from gwm.extras.adapt.layout import ADAPTATION
 from gwm.extras.recordings.report.section import recording_sections
@@ -24,8 +25,10 @@ from gwm.masks.image_files import FileWriter
 from gwm.masks.job import own_model, tidy_output, write_masks
 from gwm.masks.merging import record_merging
 from gwm.report.masks import write_segment_report
+from gwm.resume.shared_names import separate_names
 
 
+@marks_output
 def segment(config: SegmentConfig) -> dict[str, Any]:
     """Writes the masks of all images as shards; returns the summary. A rerun does only what is missing."""
     plan = plan_segment(config)
@@ -46,6 +49,8 @@ def segment_with_model(
     inputs = plan.inputs
     videos = videos or VideoSteps(run, plan.config, inputs)
     registration = registration or {}
+    if job.config.write_files or job.config.cutouts:
+        separate_names(job.output.url)
     job = job.begin(inputs.root, plan.kept_types)
     plan.roi.keep_in(job.output)
     writers = file_writers(job)

@@ -78,6 +78,7 @@ class SegmentPlan:
 def plan_segment(config: SegmentConfig, inputs: JobInputs | None = None) -> SegmentPlan:
     """Validates the config and the inputs, and returns the plan. Raises GwmError if the command cannot work."""
     inputs = JobInputs(config) if inputs is None else inputs
+    next(iter(inputs), None)  # raises if the path is mistyped
     check_refinement(config.refine)
     kept_types = inputs.kept_types()
     roi = RegionsOfInterest.given(config.decode)

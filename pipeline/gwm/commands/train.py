@@ -10,6 +10,7 @@ from gwm.common.errors import GwmError
 from gwm.config import TrainConfig
 from gwm.engine.bottleneck import of_training
 from gwm.engine.job_run import engine_of
+from gwm.engine.marking import marks_output
 from gwm.engine.progress import read_progress, write_summary
 from gwm.engine.run import Run, SharedOptions, open_run, uses_ray
 from gwm.engine.workload import Workload
@@ -53,6 +54,7 @@ class TrainingResult:
     """Whether an instance head was to be trained, and the model has none."""
 
 
+@marks_output
 def train(config: TrainConfig) -> dict[str, Any]:
     """Trains a segmenter on a flow dataset; returns the summary. A rerun resumes from the last checkpoint."""
     recorded_url = read_validation_images(config.output)

@@ -1,9 +1,5 @@
 """Publishes a job's progress and summary: progress.json and summary.json in its output, and Ray's metrics."""
 
-import json
-import os
-import re
-import socket
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
@@ -11,13 +7,18 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from threading import Lock, Thread
 from types import TracebackType
-from typing import Any, Literal
+from typing import Any
 
 from gwm.common.console import Field, Progress, Rate, say_once, version
 from gwm.common.errors import GwmError
 from gwm.common.local_ray import is_running
 from gwm.engine.job import Job
+from gwm.engine.liveness import HEARTBEAT_S, sign_of_life
+from gwm.engine.marking import mark_of
 from gwm.formats import ownership
+from gwm.formats.job_states import PROGRESS_FILE, State
+from gwm.formats.job_states import PROGRESS_FILES as PROGRESS_FILES
+from gwm.formats.job_states import read_progress as read_progress
 from gwm.io import storage
 from gwm.resume.units import Input, Outcome
 
@@ -184,33 +185,7 @@ STAGES = {
     "evaluate": "scores",
 }
 """What a command's progress is called on the screen."""
-PROGRESS_FILE = "progress.json"
-PROGRESS_FILES = re.compile(r"progress(-\d+-of-\d+)?\.json")
-"""Matches the names of progress files. Each job with `part=` has its own."""
 SECONDS_BETWEEN_FILES = 10.0
-HEARTBEAT_S = 10.0
-"""How often a job that has reported nothing, as during a long unit, renews its progress file."""
-SILENT_AFTER_S = 6 * HEARTBEAT_S
-"""A job whose progress file is older than this has ended, or cannot reach its output."""
-
-
-State = Literal["running", "finished"]
-"""A job's state in progress.json. A failed or killed run stays `running`, as the storage itself may have failed."""
-
-
-def read_progress(output: str, name: str = PROGRESS_FILE) -> dict[str, Any]:
-    """Returns the contents of an output's progress file or summary, or an empty dict if it is missing or damaged."""
-    url = storage.join(output, name)
-    try:
-        return {} if (content := storage.read_if_present(url)) is None else dict(json.loads(content))
-    except (ValueError, TypeError, RecursionError):
-        return {}
-
-
-def progress_files(output: str) -> list[str]:
-    """Returns the names of an output's progress files."""
-    names = (file.rsplit("/", 1)[-1] for file in storage.list_folder(output))
-    return [name for name in names if PROGRESS_FILES.fullmatch(name)]
 
 
 def units_in_all(input_units: int, num_inputs: int, inputs_in_all: int) -> int:
@@ -236,6 +211,7 @@ class JobProgress(Progress):
         super().__init__(STAGES.get(command, command), unit=unit, total=total)
         self._command = command
         self._output = output
+        self._mark = mark_of(output)
         self._file = _of_part(PROGRESS_FILE, part)
         self._totals: UnitTotals | None = None
         self._num_inputs: int | None = None
@@ -336,12 +312,12 @@ class JobProgress(Progress):
             "done": self._done,
             "total": self._total,
             "seconds": round(self._written - self._began, 3),
-            "updated": round(time.time(), 3),
-            "host": socket.gethostname(),
-            "pid": os.getpid(),
+            **sign_of_life(),
             **self._pace(),
         }
         totals = {} if self._totals is None else self._totals.progress()
         content = storage.encode_json(values | totals | {"shown": {**self._fields}})
         with self._writing:
             ownership.write_by_product(self._output, self._file, content)
+            if self._mark is not None:
+                self._mark.report(values | totals)

@@ -19,6 +19,7 @@ from gwm.engine.executor import Executor
 from gwm.engine.failures import unwrap
 from gwm.engine.job import Job
 from gwm.engine.job_run import JobRun
+from gwm.engine.marking import mark_of
 from gwm.engine.progress import JobProgress
 from gwm.engine.resolve import Config
 from gwm.engine.resources import network_stage, say_device
@@ -180,6 +181,8 @@ class Run:
 def open_run(job: Job[Any], options: SharedOptions, workload: Workload) -> Iterator[Run]:
     """Logs a command's devices, yields its `Run` and always closes it. Re-raises Ray's wrapped errors as GwmError."""
     say_device(job.config)
+    if mark := mark_of(job.output.url):
+        mark.begin()
     run = Run(job, options, workload)
     try:
         yield run

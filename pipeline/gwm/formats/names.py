@@ -18,6 +18,7 @@ from gwm.common.console import printable, say, say_once
 from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.ownership import legacy, seals
+from gwm.formats.plain_names import plain_names, split_ups
 from gwm.formats.record import Naming
 from gwm.inputs.kinds import IMAGE_SUFFIXES, VIDEO_SUFFIXES, Source, is_web
 from gwm.io import storage
@@ -98,9 +99,10 @@ def file_url(
 
     It is named after the input: `holiday.mp4`, or `photo.png` for `photo.jpg`. Other suffixes stay in the name, and an
     image without one gets `.image`, so that two inputs never share a file. `naming="stem"` drops the suffix if no other
-    image has that stem (`is_alone`). Inputs from outside the root get a subfolder with the name of their folder.
+    image has that stem (`is_alone`). `source` is the path that `PlainNames.path_of` gives the input; for an input's
+    own name, this returns the URL that earlier versions used.
     """
-    key = safe_key(re.sub(r"^(\.\./)+", "", source), as_released=naming == "released")
+    key = safe_key(split_ups(source)[1], as_released=naming == "released")
     stem, ending = posixpath.splitext(key)
     is_double = naming != "released" and posixpath.splitext(stem)[1].lower() in SUFFIXES
     is_bare, by_stem = ending.lower() not in IMAGE_SUFFIXES, naming == "stem" and is_alone
@@ -115,23 +117,26 @@ def file_url(
     return storage.join(output, *([f"{DIGEST_MARK}files"] if key.split("/")[0] in own else []), key)
 
 
-def video_url(video: Source, output: str, naming: Naming, suffix: str = ".mp4") -> str:
-    """Returns the URL of a video's output. The frame folder `walk/` gets `walk.video.mp4` if `walk.mp4` exists."""
+def video_url(video: Source, output: str, naming: Naming, suffix: str = ".mp4", *, path: str = "") -> str:
+    """Returns the URL of a video's output, which is named after `path` or else after the video.
+
+    The frame folder `walk/` gets `walk.video.mp4` if `walk.mp4` exists, and `walk.video.mov` also if `walk.mov` does.
+    """
     is_bare = posixpath.splitext(video.name)[1].lower() not in VIDEO_SUFFIXES
-    is_second = (
-        is_bare and naming != "released" and not is_web(video.url) and storage.exists(f"{video.url}.mp4")
-    )
-    return file_url(f"{video.name}.video" if is_second else video.name, output, suffix, naming)
+    may_be_second = is_bare and naming != "released" and not is_web(video.url)
+    is_second = may_be_second and any(storage.exists(f"{video.url}{each}") for each in {".mp4", suffix})
+    return file_url((path or video.name) + ".video" * is_second, output, suffix, naming)
 
 
 def overlay_url(video: Source, masks: Dataset) -> str:
     """Returns the URL of a video's overlay video."""
-    return video_url(video, masks.url, masks.naming)
+    return video_url(video, masks.url, masks.naming, path=plain_names(masks).path_of(video.name))
 
 
 def cutout_url(video: Source, masks: Dataset) -> str:
     """Returns the URL of a video's cut-out video."""
-    return video_url(video, storage.join(masks.url, CUTOUTS), masks.naming, ".mov")
+    path = plain_names(masks).path_of(video.name)
+    return video_url(video, storage.join(masks.url, CUTOUTS), masks.naming, ".mov", path=path)
 
 
 def namesakes(photographs: Iterable[T], source_of: Callable[[T], str]) -> Iterator[list[T]]:
@@ -149,20 +154,28 @@ def write_mask(source: str, mask: Mask, output: str, naming: Naming) -> None:
 
 
 def write_png(
-    source: str, png: bytes, output: str, naming: Naming, *, folder: str = "", is_free: bool = False
+    source: str,
+    png: bytes,
+    output: str,
+    naming: Naming,
+    *,
+    folder: str = "",
+    named_after: str = "",
+    is_free: bool = False,
 ) -> None:
     """Writes a sealed PNG that is named after its source image. A user's file of that name stays, with a warning.
 
-    `folder` is its URL's start if that is not `output`. `is_free` says that a listing has shown no file of its name.
+    `folder` is its URL's start if that is not `output`, and `named_after` the image's path from `PlainNames.path_of`.
+    `is_free` says that a listing has shown no file of its name.
     With `naming="stem"`, the PNG records its source, so that another image with that stem finds the name taken.
     """
-    folder = folder or output
-    url = file_url(source, folder, ".png", naming)
+    folder, named_after = folder or output, named_after or source
+    url = file_url(named_after, folder, ".png", naming)
     if naming == "stem":
         png = with_text(png, SOURCE, source)
         if storage.create_bytes(url, seals.sealed(png, storage.relative(url, output)), was_free=is_free):
             return
-        url = file_url(source, folder, ".png", naming, is_alone=owner(url) == source)
+        url = file_url(named_after, folder, ".png", naming, is_alone=owner(url) == source)
         is_free = False
     path = storage.relative(url, output)
 
@@ -215,12 +228,13 @@ def delete_video(output: str, url: str) -> None:
 
 def delete_files(source: str, output: str, naming: Naming, *, is_video: bool) -> None:
     """Deletes an input's mask, overlay and cut-out files. Another video's overlay may go too; it is redrawn."""
+    masks = Dataset.found(output) or Dataset(url=storage.absolute(output), naming=naming)
     if is_video:
+        path = plain_names(masks).path_of(source)
         for folder, suffix in ((output, ".mp4"), (storage.join(output, CUTOUTS), ".mov")):
-            for name in (source, f"{source}.video"):
+            for name in (path, f"{path}.video"):
                 delete_video(output, file_url(name, folder, suffix, naming))
         return
-    masks = Dataset(url=storage.absolute(output), naming=naming)
     delete_image_files([source], masks, [entry.unit for entry in masks.table() if not entry.is_video])
 
 
@@ -229,11 +243,12 @@ def delete_image_files(sources: Iterable[str], masks: Dataset, units: Iterable[s
 
     A file that was edited or put there by the user stays. A folder without any files costs only one request.
     """
-    is_folder = cache(storage.is_folder)
+    is_folder, table = cache(storage.is_folder), cache(lambda: plain_names(masks))
     source_of: dict[str, str] = {}
     for source, folder in product(sources, (masks.url, storage.join(masks.url, CUTOUTS))):
         urls = [
-            file_url(source, folder, ".png", masks.naming, is_alone=is_alone) for is_alone in (True, False)
+            file_url(table().path_of(source), folder, ".png", masks.naming, is_alone=is_alone)
+            for is_alone in (True, False)
         ]
         if not is_folder(posixpath.dirname(urls[0])):
             continue

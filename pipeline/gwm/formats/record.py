@@ -61,6 +61,8 @@ class DatasetRecord:
     """All options that affect the result, by dotted key: the first run's `Job.values`."""
     root: str = ""
     naming: Naming = "full"
+    keeps_names_apart: bool = True
+    """Whether the files of inputs from outside the root have had folders of their own from the start."""
     method: int = MASK_METHOD
     is_older_training: bool = False
     """For the output of a training: whether it began with an older method."""
@@ -174,6 +176,7 @@ def encode_record(
         content["shared"] = False
     if kind == "masks":
         content["method"] = MASK_METHOD
+        content["names_apart"] = True
     if kind == "masks" and kept_types:
         content["kept_types"] = [*kept_types]
     return (json.dumps(content, indent=1, sort_keys=True) + "\n").encode()
@@ -191,6 +194,7 @@ def parse_record(encoded: bytes) -> DatasetRecord:
         values=values,
         root=str(found.get("root", "")),
         naming=found.get("names", "released"),
+        keeps_names_apart=bool(found.get("names_apart")),
         method=found.get("method", 1),
         is_older_training=is_model and not all(found.get(key) for key in TRAINING_KEYS),
         predates_probes=is_model and not found.get(PROBE_KEY),

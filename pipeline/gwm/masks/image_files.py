@@ -10,6 +10,7 @@ from gwm.engine.stage import Stage
 from gwm.formats.manifest import name_hash
 from gwm.formats.masks import Inputs, MaskRow, decode_mask, mask_rows
 from gwm.formats.names import file_url, namesakes, write_png
+from gwm.formats.plain_names import PlainNames, plain_names
 from gwm.io import storage
 from gwm.media.pictures import encode_mask_png
 from gwm.resume.lost_files import LostFiles
@@ -22,6 +23,10 @@ class FileWriter:
         self.output = job.output
         self.folder = job.output.url
 
+    @cached_property
+    def _names(self) -> PlainNames:
+        return plain_names(self.output)
+
     def encode(self, row: MaskRow, url: str) -> bytes | None:  # noqa: ARG002
         """Returns the PNG of the image at `url`, whose mask is in `row`; None if it gets none."""
         return encode_mask_png(decode_mask(row.mask_rle or b"", row.height_px or 0, row.width_px or 0))
@@ -29,7 +34,8 @@ class FileWriter:
     def write(self, images: Sequence[tuple[MaskRow, str]], num_threads: int) -> None:
         """Writes the files of these images. One listing shows which names are free, so a new file takes one request."""
         naming = self.output.naming
-        urls = {row.source: file_url(row.source, self.folder, ".png", naming) for row, _ in images}
+        paths = {row.source: self._names.path_of(row.source) for row, _ in images}
+        urls = {source: file_url(path, self.folder, ".png", naming) for source, path in paths.items()}
         taken = storage.existing_by_listing(urls.values())
 
         def write_in_order(group: Iterable[tuple[MaskRow, str]]) -> None:
@@ -37,7 +43,15 @@ class FileWriter:
                 if png := self.encode(row, image_url):
                     is_free = urls[row.source] not in taken
                     taken.add(urls[row.source])
-                    write_png(row.source, png, self.output.url, naming, folder=self.folder, is_free=is_free)
+                    write_png(
+                        row.source,
+                        png,
+                        self.output.url,
+                        naming,
+                        folder=self.folder,
+                        named_after=paths[row.source],
+                        is_free=is_free,
+                    )
 
         # Images whose files could get the same name go to one thread.
         groups = namesakes(images, lambda row_and_url: row_and_url[0].source)

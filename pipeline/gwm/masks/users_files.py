@@ -9,6 +9,7 @@ from gwm.engine.job import Job
 from gwm.formats import ownership
 from gwm.formats.names import CUTOUTS, file_url, may_be_own_png, video_url
 from gwm.formats.ownership.files import is_own
+from gwm.formats.plain_names import PlainNames, plain_names
 from gwm.formats.record import Naming, read_record
 from gwm.inputs.kinds import Source
 from gwm.io import storage
@@ -37,8 +38,9 @@ def check_files_of_inputs(job: Job[SegmentConfig], inputs: JobInputs) -> None:
         return
     record = read_record(output)
     naming = record.naming if record else (job.config.names or "full")
+    names = plain_names(inputs.output) if inputs.output else PlainNames()
     for source in inputs:
-        for url in _existing_files_of(source, folders, naming, existing):
+        for url in _existing_files_of(source, names.path_of(source.name), folders, naming, existing):
             if record is None or url == source.url:
                 raise ownership.InTheWayError(url)
             if not finished.knows(source.name) and not _may_be_from_earlier_run(output, naming, url):
@@ -63,20 +65,20 @@ def _may_be_from_earlier_run(output: str, naming: Naming, url: str) -> bool:
 
 
 def _existing_files_of(
-    source: Source, folders: dict[str, str], naming: Naming, existing: list[str]
+    source: Source, path: str, folders: dict[str, str], naming: Naming, existing: list[str]
 ) -> Iterator[str]:
     """Yields those of the sorted `existing` URLs that have the name of an input's results.
 
-    `folders` maps each folder of results to the suffix of its videos.
+    These are named after `path`. `folders` maps each folder of results to the suffix of its videos.
     """
     for folder, video_suffix in folders.items():
         if source.kind == "archive":
-            yield from _beginning_with(f"{storage.join(folder, source.name)}/", existing)
+            yield from _beginning_with(f"{storage.join(folder, path)}/", existing)
             continue
         if source.kind == "image":
-            url = file_url(source.name, folder, ".png", naming)
+            url = file_url(path, folder, ".png", naming)
         else:
-            url = video_url(source, folder, naming, video_suffix)
+            url = video_url(source, folder, naming, video_suffix, path=path)
         if next(_beginning_with(url, existing), None) == url:
             yield url
 

@@ -17,6 +17,7 @@ from gwm.formats.manifest import ShardEntry, content_digest
 from gwm.formats.masks import Inputs, MaskRow
 from gwm.formats.model import read_labelled
 from gwm.formats.names import file_url
+from gwm.formats.plain_names import plain_names
 from gwm.formats.validation import what_to_expect
 from gwm.inputs.kinds import Source
 from gwm.inputs.lists import name_today
@@ -203,7 +204,8 @@ def inputs_of(
 def overlay_links(masks: Dataset, entries: Sequence[ShardEntry] | None = None) -> list[str]:
     """Returns the relative paths of the existing overlays of a mask dataset's first MAX_LINKS videos."""
     sources = nsmallest(MAX_LINKS, {entry.source for entry in entries or masks.entries() if entry.is_video})
-    names = (name for source in sources for name in (source, f"{source}.video"))
+    paths = map(plain_names(masks).path_of, sources)
+    names = (name for path in paths for name in (path, f"{path}.video"))
     overlays = dict.fromkeys(file_url(name, masks.url, ".mp4", masks.naming) for name in names)
     there = storage.existing(overlays)
     return [storage.relative(url, masks.url) for url in overlays if url in there]

@@ -12,6 +12,7 @@ import numpy as np
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import HAS_ERROR, KEY, ShardEntry, entries_of, name_hash
 from gwm.formats.names import file_url
+from gwm.formats.plain_names import plain_names
 from gwm.inputs.kinds import ARCHIVE_SUFFIXES
 from gwm.io import storage
 from gwm.resume.to_do import JobInputs
@@ -33,6 +34,7 @@ class _PngFiles:
     """The set of an output's PNG files, stored as 8-byte hashes of their URLs."""
 
     def __init__(self, output: Dataset) -> None:
+        self.names = plain_names(output)
         self.count_by_archive = Counter[str]()
         """The number of PNG files below each folder that is named like an archive, by its URL."""
         hashes = array("q")
@@ -56,9 +58,9 @@ def _archive_folders(url: str) -> list[str]:
     return [url[: match.end() - 1] for match in ARCHIVE_FOLDER.finditer(url)]
 
 
-def _png_urls(name: str, output: Dataset, folders: Sequence[str]) -> list[str]:
-    """Returns the URL that an image's PNG file has in each of these folders of the output."""
-    return [file_url(name, folder, ".png", output.naming) for folder in folders]
+def _png_urls(path: str, output: Dataset, folders: Sequence[str]) -> list[str]:
+    """Returns the URL that the PNG file with this path has in each of these folders of the output."""
+    return [file_url(path, folder, ".png", output.naming) for folder in folders]
 
 
 def lost_files(inputs: JobInputs, output: Dataset, folders: Sequence[str]) -> Iterator[LostFiles]:
@@ -95,7 +97,7 @@ def _scan_inputs(
             archive_names.add(source.name)
         if source.kind != "image":
             continue
-        urls = _png_urls(source.name, output, folders)
+        urls = _png_urls(existing.names.path_of(source.name), output, folders)
         if not existing.has_all(urls):
             lacking_files.add(name_hash(source.name))
         elif output.naming == "stem":
@@ -124,10 +126,13 @@ def _lost_in_archives(
     for chunk in chunks:
         masks_by_archive[chunk.source] += chunk.num_rows - chunk.num_errors
     for chunk in chunks:
-        file_counts = [existing.count_by_archive[storage.join(folder, chunk.source)] for folder in folders]
+        path_of = existing.names.path_of
+        file_counts = [
+            existing.count_by_archive[storage.join(folder, path_of(chunk.source))] for folder in folders
+        ]
         if min(file_counts) >= masks_by_archive[chunk.source]:
             continue
         names = output.photographs_in(chunk)
-        lost = [name for name in names if not existing.has_all(_png_urls(name, output, folders))]
+        lost = [name for name in names if not existing.has_all(_png_urls(path_of(name), output, folders))]
         if lost:
             yield LostFiles(chunk.unit, frozenset(map(name_hash, lost)))

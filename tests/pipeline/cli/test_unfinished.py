@@ -90,7 +90,7 @@ def test_a_dead_job_blocks_nothing_and_is_warned_of(
         "a clock that is ahead": {"updated": time.time() + 3600},
     }
     report(masks, **values[sign])
-    must_watch = sign == "a clock that is ahead"
+    must_watch = sign in ("silence", "a clock that is ahead")  # another machine's time proves nothing
     if must_watch:
         monkeypatch.setattr(unfinished, "SILENT_AFTER_S", 0.1)
     assert export(masks) == 0

@@ -9,6 +9,7 @@ from typing import Any
 
 from gwm.common.console import say
 from gwm.config import AdaptConfig
+from gwm.engine.marking import marks_output
 from gwm.engine.run import SharedOptions, open_run
 from gwm.extras.adapt import steps
 from gwm.extras.adapt.layout import ADAPTATION
@@ -18,6 +19,7 @@ from gwm.formats.validation import read_validation
 from gwm.tracking.mlflow_logger import store_again
 
 
+@marks_output
 def adapt(config: AdaptConfig) -> dict[str, Any]:
     """Trains a segmenter on `images` and returns the summary. A rerun leaves a finished model unchanged."""
     if config.classes and not config.examples:

@@ -14,6 +14,7 @@ from gwm.common.console import Progress, inform, say, without_secrets
 from gwm.common.errors import GwmError, parsing
 from gwm.common.torch_setup import flush_denormals
 from gwm.config import DistillConfig, TrainConfig
+from gwm.engine.marking import marks_output
 from gwm.engine.progress import JobProgress, write_summary
 from gwm.engine.run import Run, open_run
 from gwm.engine.workload import Workload
@@ -75,6 +76,7 @@ class _Trained(NamedTuple):
     """The fields of RECORD that say what the detector has learned from."""
 
 
+@marks_output
 def distill(config: DistillConfig) -> dict[str, Any]:
     """Trains a compact detector; returns the summary. A rerun resumes, or leaves a finished detector as it is."""
     flush_denormals()  # before a model is loaded, which starts torch's threads

@@ -10,6 +10,7 @@ import pyarrow as pa
 from gwm.common.console import printable, say
 from gwm.common.errors import GwmError
 from gwm.config import EvaluateConfig, ExportConfig
+from gwm.engine.marking import marks_output
 from gwm.engine.resolve import for_workers, resolve
 from gwm.engine.run import SharedOptions, open_run
 from gwm.engine.workload import Workload
@@ -44,6 +45,7 @@ from gwm.report.page import NAME
 from gwm.tracking.mlflow_logger import link_scored
 
 
+@marks_output
 def evaluate(config: EvaluateConfig) -> dict[str, Any]:
     """Scores masks, objects or tracks against ground truth, writes scores.parquet, and returns the summary.
 

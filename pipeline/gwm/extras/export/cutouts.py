@@ -25,6 +25,7 @@ from gwm.formats.masks import MaskRow
 from gwm.formats.names import namesakes, video_url
 from gwm.inputs.sandbox import sandboxed
 from gwm.media.video import probe
+from gwm.resume.shared_names import names_for_export
 from gwm_model.images import Image
 
 
@@ -56,7 +57,9 @@ class _CutoutExporter:
     def __init__(self, config: ExportConfig, folder: ExportFolder) -> None:
         self._config = config
         self._folder = folder
-        self._naming = mask_dataset(config).naming
+        masks = mask_dataset(config)
+        self._naming = masks.naming
+        self._path_of = names_for_export(masks).path_of
         self._is_for_web = config.format == "web_cutouts"
         self.inputs = original_inputs(config)
         self._background = (
@@ -93,9 +96,9 @@ class _CutoutExporter:
             say(f"gwm: {printable(row.source)} is left out: {printable(str(error))}.")
             return False
         if self._is_for_web:
-            self._folder.write(name_for(row.source, suffix), encoded)
+            self._folder.write(name_for(self._path_of(row.source), suffix), encoded)
         else:
-            self._folder.write_png(row.source, encoded, self._naming)
+            self._folder.write_png(row.source, encoded, self._naming, self._path_of(row.source))
         return True
 
     def write_video(self, source: str) -> int:
@@ -108,7 +111,7 @@ class _CutoutExporter:
         video = self.inputs.video(first_rows[0])
         try:
             video_index = sandboxed(limits, probe, video)
-            name = video_url(video, "", self._naming, suffix).removeprefix("/")
+            name = video_url(video, "", self._naming, suffix, path=self._path_of(source)).removeprefix("/")
             with self._folder.open(name) as file:
                 renderer = VideoRenderer(file.name, video, video_index, limits, TRANSPARENT[suffix])
                 for _ in renderer.write(chain([first_rows], rows_by_shard), self._cut_out):

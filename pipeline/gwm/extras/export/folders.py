@@ -47,6 +47,7 @@ from gwm.formats.names import safe_key, sequence_name
 from gwm.formats.objects import OBJECT_COLUMNS
 from gwm.inputs.sandbox import sandboxed
 from gwm.media.pictures import encode_mask_png, voc_palette
+from gwm.resume.shared_names import names_for_export
 from gwm_model.detector.objects import Category
 
 DESCRIPTION = ("source", "frame_index", "height_px", "width_px", "area_fraction", "quality")
@@ -61,13 +62,14 @@ def write_png(config: ExportConfig) -> Counter[str]:
     dataset = mask_dataset(config)
     folder = ExportFolder(config.output)
     names_of = FileNames(config, dataset)
+    path_of = names_for_export(dataset).path_of
 
     def write_shard(shard: str) -> Counter[str]:
         rows, counts = rows_to_export(shard, config)
         for row, name in zip(rows, names_of(rows), strict=True):
             png = encode_mask_png(mask_of(row, config.decode))
             if row.frame_index is None:
-                folder.write_png(row.source, png, dataset.naming)
+                folder.write_png(row.source, png, dataset.naming, path_of(row.source))
             else:
                 folder.write(f"{safe_key(row.source, is_folder=True)}/{safe_stem(name)}.png", png)
         return counts

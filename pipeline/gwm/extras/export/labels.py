@@ -53,10 +53,12 @@ from gwm.formats.input_index import Manifest
 from gwm.formats.masks import Inputs, MaskRow, readable_mask
 from gwm.formats.names import DIGEST_MARK, MAX_NAME_BYTES, file_url, safe_key
 from gwm.formats.objects import ObjectRecord
+from gwm.formats.plain_names import PlainNames
 from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.search import input_root
 from gwm.inputs.web import public_url
 from gwm.io import storage
+from gwm.resume.shared_names import names_for_export
 from gwm_model.detector.objects import Category
 
 DATA_YAML = b"""\
@@ -99,11 +101,12 @@ def write_yolo(config: ExportConfig) -> Counter[str]:
     keeps_subfolders = input_root(str(config.images)) == images_folder
     class_indices = _yolo_class_indices(export_classes(config, single_class_id=0))
     polygons = config.format == "yolo"
+    names = names_for_export(dataset)
 
     def write_image(row: MaskRow, name: str, jpeg: bytes) -> None:
         with readable_mask(row.source):
             labels = sandboxed(config.decode, _yolo_label_file, row, class_indices, polygons=polygons)
-        path = _path_without_suffix(row, name)
+        path = _path_without_suffix(row, name, names)
         key = _rename_images_folders(path) if keeps_subfolders else _flatten_path(path, manifest)
         folder.write(f"images/{key}.jpg", jpeg)
         folder.write(f"labels/{key}.txt", labels.encode())
@@ -129,10 +132,10 @@ def _yolo_data_yaml(class_indices: Mapping[str, int]) -> bytes:
     return before_names + names_yaml.encode()
 
 
-def _path_without_suffix(row: MaskRow, name: str) -> str:
+def _path_without_suffix(row: MaskRow, name: str, names: PlainNames) -> str:
     """Returns the path of an image, or VIDEO/FRAME for a frame of this file name, made safe for file systems."""
     if row.frame_index is None:
-        return file_url(row.source, "", ".png").removesuffix(".png").strip("/")
+        return file_url(names.path_of(row.source), "", ".png").removesuffix(".png").strip("/")
     return f"{safe_key(row.source)}/{safe_stem(name)}"
 
 

@@ -20,13 +20,14 @@ from gwm.common.console import counted, say
 from gwm.common.errors import GwmError, UnitError
 from gwm.formats import ownership
 from gwm.formats.names import SOURCE, file_url, with_text
+from gwm.formats.output_kinds import EXPORT_LIST, check_kind
 from gwm.formats.record import Naming
 from gwm.inputs.files import present
 from gwm.inputs.kinds import SIDE_FILES
 from gwm.io import storage
 from gwm.io.listing import File, in_order
 
-LIST = ".gwm_export"
+LIST = EXPORT_LIST
 """The file name of the checksum list. A partial list has this name, a dot and 32 random hex digits."""
 READABLE_COUNTS = ("images", "frames", "videos", "low_quality", "low_object_score")
 """The counts of a summary that show that an export could read at least some of its inputs."""
@@ -46,6 +47,7 @@ class ExportFolder:
     """The folder of one export, until its `finish`. Several threads may write; names are relative to the folder."""
 
     def __init__(self, url: str) -> None:
+        check_kind("export", url)
         self._url = storage.absolute(url)
         self._lock = threading.Lock()
         ownership.check_replaceable(self._url_of(LIST), _begins_as_list)
@@ -72,16 +74,16 @@ class ExportFolder:
         self._claim(name)
         self._add_to_buffer(name, content)
 
-    def write_png(self, source: str, png: bytes, naming: Naming) -> None:
-        """Writes a PNG that is named after its source image, in the same way as in `gwm segment`."""
-        name = name_for(source, ".png", naming)
+    def write_png(self, source: str, png: bytes, naming: Naming, path: str) -> None:
+        """Writes a PNG that is named after its source image's `path`, in the same way as in `gwm segment`."""
+        name = name_for(path, ".png", naming)
         if naming != "stem":
             self.write(name, png)
             return
         try:
             self._claim(name)
         except GwmError:  # another image has the same stem, so this one keeps its suffix
-            name = name_for(source, ".png", naming, is_alone=False)
+            name = name_for(path, ".png", naming, is_alone=False)
             self._claim(name)
         self._add_to_buffer(name, with_text(png, SOURCE, source))
 
