@@ -20,7 +20,7 @@ from gwm.extras.export.single_file import open_single_file
 from gwm.formats import ownership
 from gwm.formats.ownership import legacy, receipts
 from gwm.io import storage
-from gwm.io.listing import S3Listing
+from gwm.io.s3_listing import S3Listing
 from tests.fault_proxy import Faults, fault_proxy
 from tests.pipeline import test_users_files
 from tests.pipeline.test_users_files import CASES, Project, names_written, watching_writes

@@ -33,6 +33,7 @@ from gwm.formats.record import read_record
 from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.sources import Spread, unpacked
+from gwm.inputs.still_images import Found, StillImages
 from gwm.io import storage
 from gwm.media.video import probe
 from gwm.resume.to_do import JobInputs
@@ -51,12 +52,16 @@ class _Inputs(JobInputs):
         self.counts, self.num_bytes = Counter[str](), 0
         super().__init__(config, is_dry=True)
 
-    def __iter__(self) -> Iterator[Source]:
+    def found(self) -> Iterator[Found]:
         self.counts, self.num_bytes = Counter(), 0
-        for source in super().__iter__():
-            self.counts[source.kind] += 1
-            self.num_bytes += source.size_bytes or 0
-            yield source
+        for found in super().found():
+            if isinstance(found, StillImages):
+                self.counts["image"] += len(found)
+                self.num_bytes += sum(found.files.sizes)
+            else:
+                self.counts[found.kind] += 1
+                self.num_bytes += found.size_bytes or 0
+            yield found
 
 
 def describe(config: object) -> dict[str, Any]:

@@ -13,10 +13,20 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from gwm.common.console import counted, printable, say_once
-from gwm.formats.manifest import ANY_SIZE, HAS_ERROR, KEY, VERSION, ShardEntry, batches_of, name_digest
+from gwm.formats.manifest import (
+    ANY_SIZE,
+    HAS_ERROR,
+    KEY,
+    VERSION,
+    ShardEntry,
+    batches_of,
+    name_digest,
+    name_hashes,
+)
 from gwm.formats.shard_index import ShardTable
 from gwm.inputs.checksums import UNKNOWN, UNLISTED, checksum, is_sampled, stamp, stamp_of
 from gwm.inputs.kinds import MISSING, Source
+from gwm.inputs.still_images import StillImages
 from gwm.io import storage
 from gwm.io.listing import in_order
 
@@ -113,8 +123,7 @@ class Manifest:
         if not len(self):
             return np.full(len(names), -1)
         if names != self._looked_up[0]:  # a batch of inputs is verified, and then looked up
-            hashes = np.frombuffer(b"".join(map(name_digest, names)), "<u8")
-            self._looked_up = [*names], self._first_places(hashes)
+            self._looked_up = [*names], self._first_places(name_hashes(names))
         return self._looked_up[1].copy()
 
     def plain_places(self, names: Sequence[str], sizes: Sequence[int | None]) -> Places:
@@ -125,6 +134,14 @@ class Manifest:
             is_alone = (following["name"] != own["name"]) | (first == len(self) - 1)
             first[~is_alone | (own["size"] != _as_kept(sizes)) | self._is_changed[first]] = -1
         return first
+
+    def untouched_places(self, images: StillImages) -> Places:
+        """Returns the `plain_places` of those images that were not even written again, and so need no `verify`."""
+        places = self.plain_places(images.names, images.files.sizes)
+        if (places >= 0).any():
+            stamps = np.fromiter(map(stamp, images.files.versions), np.uint32)
+            places[self._records["stamp"][places] != stamps] = -1
+        return places
 
     def mark_changed(self, name: str) -> None:
         """Makes an input's results count as those of a file that was replaced since."""

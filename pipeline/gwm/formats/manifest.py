@@ -21,6 +21,7 @@ from itertools import islice
 from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.parquet as pq
 
@@ -189,12 +190,17 @@ def sorted_digest(sizes: Iterable[tuple[str, int]]) -> str:
 
 def name_digest(name: str) -> bytes:
     """Returns a 64-bit hash of an input's name. It must never change between versions."""
-    return hashlib.blake2b(name.encode(errors="replace"), digest_size=8).digest()
+    return hashlib.blake2b(name.encode("utf-8", "replace"), digest_size=8).digest()
 
 
 def name_hash(name: str) -> int:
     """The digest of an input's name as a number."""
     return int.from_bytes(name_digest(name), "little")
+
+
+def name_hashes(names: Iterable[str]) -> npt.NDArray[np.uint64]:
+    """The `name_hash` of each of many names."""
+    return np.frombuffer(b"".join(map(name_digest, names)), "<u8")
 
 
 def input_key(name: str, size_bytes: int | None, *, has_error: bool = False) -> bytes:

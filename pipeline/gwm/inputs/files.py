@@ -102,7 +102,10 @@ def present(url: str) -> Iterator[None]:
 
 def is_nameless(url: str) -> bool:
     """Whether a file's name has no suffix."""
-    suffix = suffix_of(url)
+    return _is_no_suffix(suffix_of(url))
+
+
+def _is_no_suffix(suffix: str) -> bool:
     return suffix not in KINDS and suffix not in ARCHIVE_SUFFIXES and not A_SUFFIX.fullmatch(suffix)
 
 
@@ -111,13 +114,24 @@ def with_kinds(
 ) -> Iterator[tuple[str, T, Kind | None]]:
     """Yields each (URL, value) with its kind ("image", "video" or None), by suffix or, if need be, by content."""
     files = iter(files)
-    look_into = partial(_look_into, tiff_axes=tiff_axes)
-    with ThreadPoolExecutor(READERS) as threads:
-        while some := list(islice(files, READ_AT_ONCE)):
-            kinds = {url: KINDS.get(suffix_of(url)) for url, _ in some}
-            unknown = [url for url, kind in kinds.items() if (is_doubtful(url) if kind else is_nameless(url))]
-            kinds |= zip(unknown, threads.map(look_into, unknown), strict=True)
-            yield from ((url, other, kinds[url]) for url, other in some)
+    while some := list(islice(files, READ_AT_ONCE)):
+        urls = [url for url, _ in some]
+        kinds = kinds_of(urls, [*map(suffix_of, urls)], tiff_axes)
+        yield from ((url, other, kind) for (url, other), kind in zip(some, kinds, strict=True))
+
+
+def kinds_of(urls: Sequence[str], suffixes: Sequence[str], tiff_axes: str | None) -> list[Kind | None]:
+    """Returns the kinds of files with these suffixes. Those whose content decides are read side by side."""
+    kinds = [*map(KINDS.get, suffixes)]
+    unclear = {suffix for suffix in {*suffixes} if suffix in DOUBTFUL_SUFFIXES or _is_no_suffix(suffix)}
+    if unclear:
+        places = [at for at, suffix in enumerate(suffixes) if suffix in unclear]
+        places = [at for at in places if kinds[at] is None or is_doubtful(urls[at])]
+        with ThreadPoolExecutor(READERS) as threads:
+            found = threads.map(lambda at: _look_into(urls[at], tiff_axes), places)
+            for at, kind in zip(places, found, strict=True):
+                kinds[at] = kind
+    return kinds
 
 
 def is_doubtful(url: str) -> bool:

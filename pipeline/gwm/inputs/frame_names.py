@@ -7,7 +7,9 @@ from collections.abc import Iterable, Sequence
 from itertools import pairwise
 
 from gwm.inputs.kinds import FRAME_SUFFIXES, IMAGE_SUFFIXES, suffix_of
+from gwm.io.listing import SEPARATOR
 
+TO_ZEROS = str.maketrans("123456789", "0" * 9)
 NUMBER = re.compile(r"(\d+)")
 UNIX_TIME = re.compile(r"(?<!\d)(\d{10})\.(\d{1,9})(?!\d)")
 """Matches a Unix time with a fraction in a file name, where .5 must sort after .25."""
@@ -21,6 +23,9 @@ def frames_among(urls: Iterable[str]) -> list[str]:
     Numbers anywhere in a name sort by value. Sequences that reuse the same numbers follow each other, longest first. A
     few images whose names start like no other, such as `snapshot.jpg`, are left out.
     """
+    urls = [*urls]
+    if _differ_only_in_digits(urls):
+        return sorted(urls)  # numbers of one width sort as text does
     pictures = [url for url in urls if suffix_of(url) in IMAGE_SUFFIXES and not _stem(url).startswith(".")]
     numbered = [url for url in pictures if NUMBER.search(_stem(url))]
     pictures = [url for url in numbered if suffix_of(url) in FRAME_SUFFIXES] or numbered or pictures
@@ -49,9 +54,14 @@ def pattern_of(url: str) -> str:
     return NUMBER.sub("0", _stem(url))
 
 
+def shapes_of(urls: Sequence[str]) -> set[str]:
+    """Returns the distinct URLs that remain if each digit is 0. They have the same `pattern_of`, and are often few."""
+    return {*SEPARATOR.join(urls).translate(TO_ZEROS).split(SEPARATOR)} if urls else set()
+
+
 def are_one_sequence(frames: Sequence[str]) -> bool:
     """Whether the names have numbers, and differ in nothing else."""
-    return len(set(map(pattern_of, frames))) == 1 and bool(_numbers(frames[0]))
+    return len(set(map(pattern_of, shapes_of(frames)))) == 1 and bool(_numbers(frames[0]))
 
 
 def are_counted(frames: Sequence[str]) -> bool:
@@ -63,6 +73,13 @@ def are_counted(frames: Sequence[str]) -> bool:
         if numbers[-1] - numbers[0] < 2 * step * len(numbers) and step > 0:
             return True
     return False
+
+
+def _differ_only_in_digits(urls: Sequence[str]) -> bool:
+    """Whether all files may be frames, and have names of one shape in one folder."""
+    if len(shapes_of(urls)) != 1 or posixpath.dirname(min(urls)) != posixpath.dirname(max(urls)):
+        return False
+    return suffix_of(urls[0]) in FRAME_SUFFIXES and not _stem(urls[0]).startswith(".")
 
 
 def _stem(url: str) -> str:

@@ -5,6 +5,7 @@ import re
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
+from gwm.io.listing import Files
 from gwm_model.image_io.decoding import HEIF_MARK
 
 Kind = Literal["video", "frames", "image", "archive"]
@@ -133,6 +134,15 @@ def suffix_of(url: str) -> str:
         url = re.split(r"[?#]", url, maxsplit=1)[0].partition("://")[2].partition("/")[2]
     lower = url.lower()
     return ".tar.gz" if lower.endswith(".tar.gz") else posixpath.splitext(lower)[1]
+
+
+def suffixes_of(files: Files) -> list[str]:
+    """Returns the `suffix_of` of each file, looking only once at each distinct ending where that decides it."""
+    endings = [url[url.rfind(".") :] for url in files.urls]
+    suffixes = {ending: suffix_of(f"a{ending}") for ending in {*endings}}
+    if ".gz" in suffixes.values() or files.mention("/.", "#") or any(map(is_web, files.urls[:1])):
+        return [*map(suffix_of, files.urls)]
+    return [*map(suffixes.__getitem__, endings)]
 
 
 def kind_by_content(start: bytes) -> Kind | None:

@@ -4,6 +4,8 @@ import re
 from collections.abc import Callable, Iterator
 from functools import cache
 
+from fsspec.utils import glob_translate
+
 from gwm.common.errors import GwmError
 from gwm.inputs.kinds import is_web
 from gwm.io import storage
@@ -100,7 +102,7 @@ def matcher(pattern: str) -> Callable[[str], object]:
     """
     texts = expand_braces(pattern)
     plain = {text for text in texts if not WILDCARD.search(text)}
-    globs = [storage.glob_matcher(text) for text in texts if text not in plain]
+    globs = [re.compile(glob_translate(text)).fullmatch for text in texts if text not in plain]
     names = {name for text in {pattern, *texts} - plain for name in text.split("/")}
     special_names = {name for name in names if "[" in name or BRACES.search(name)}
 

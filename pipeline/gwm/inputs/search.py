@@ -6,15 +6,16 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from operator import attrgetter
+from itertools import chain, compress, groupby
+from operator import attrgetter, not_
 
 from gwm.common.console import printable, say_once, without_secrets
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
 from gwm.inputs import clip_lists
 from gwm.inputs.columns import KEY, partition_columns
-from gwm.inputs.files import present, with_kinds
-from gwm.inputs.frame_names import are_counted, are_one_sequence, frames_among, pattern_of
+from gwm.inputs.files import kinds_of, present, with_kinds
+from gwm.inputs.frame_names import are_counted, are_one_sequence, frames_among, pattern_of, shapes_of
 from gwm.inputs.image_files import are_unlike, look_at_image
 from gwm.inputs.kinds import (
     ARCHIVE_SUFFIXES,
@@ -27,6 +28,7 @@ from gwm.inputs.kinds import (
     Source,
     is_web,
     suffix_of,
+    suffixes_of,
 )
 from gwm.inputs.layouts import ANNOTATIONS, AnnotationFolders
 from gwm.inputs.lists import ListedSources
@@ -35,10 +37,11 @@ from gwm.inputs.patterns import BRACES, WILDCARD, expand_braces, has_glob, liter
 from gwm.inputs.reach import Reach
 from gwm.inputs.recordings import RESOLUTION, in_one_resolution
 from gwm.inputs.sandbox import sandboxed
+from gwm.inputs.still_images import Found, StillImages, sources_in
 from gwm.inputs.tables import LIST_SUFFIXES, BadListError, ListedRow, has_bytes, read_rows
 from gwm.inputs.web import public_url
 from gwm.io import storage
-from gwm.io.listing import File
+from gwm.io.listing import PAGE_FILES, File, Files, in_pages
 
 TABLES_TRIED = 4
 """The number of Parquet files per folder that are checked for embedded images. The rest are assumed to be alike."""
@@ -99,7 +102,8 @@ class _Folder:
     """A folder while its files are listed: its images wait until it is known whether they are frames."""
 
     url: str
-    images: list[File] = field(default_factory=list)
+    images: list[Files] = field(default_factory=list)
+    num_images: int = 0
     is_sequence: bool = True
     """Whether the folder's images may still be the frames of a video."""
     pattern: str | None = None
@@ -107,15 +111,16 @@ class _Folder:
     is_told: bool = False
     """Whether the folder is known to be a video, whatever its images are named."""
 
-    def add(self, file: File) -> bool:
-        """Adds the next image; returns whether all of them may still be frames."""
-        self.images.append(file)
-        url = file.url
+    def add(self, files: Files) -> bool:
+        """Adds the next images; returns whether all of them may still be frames."""
+        self.images.append(files)
+        self.num_images += len(files)
         if not self.is_told:
-            if suffix_of(url) in FRAME_SUFFIXES:
-                self.pattern = self.pattern or pattern_of(url)
-                self.is_sequence = pattern_of(url) == self.pattern
-            self.is_sequence &= len(self.images) <= MAX_FRAMES
+            patterns = (pattern_of(url) for url in shapes_of(files.urls) if suffix_of(url) in FRAME_SUFFIXES)
+            self.pattern = self.pattern or next(patterns, None)
+            self.is_sequence = self.num_images <= MAX_FRAMES and all(
+                each == self.pattern for each in patterns
+            )
         return self.is_sequence
 
 
@@ -154,15 +159,15 @@ class Search:
     unread: Counter[str] = field(default_factory=Counter)
     """Numbers of files that are neither images nor videos, by suffix."""
 
-    def sources(self, spec: str) -> Iterator[Source]:
+    def sources(self, spec: str) -> Iterator[Found]:
         """Yields all inputs that `spec` names. Those found in folders come sorted."""
         searched = searched_by(spec)
         if searched is not None:
             folder, pattern = searched
-            files = self._matching(folder, pattern)
+            pages = self._matching(folder, pattern)
             if not (self.all_resolutions or RESOLUTION.search(pattern)):
-                files = in_one_resolution(files, attrgetter("url"), self.other_resolutions)
-            found = self._group(files, folder, takes_all=SIDE_FILES.search(pattern) is not None)
+                pages = self._in_one_resolution(pages)
+            found = self._group(pages, folder, takes_all=SIDE_FILES.search(pattern) is not None)
             for source in self._described(found, folder, is_listed=not literal_start(pattern)):
                 self.tables = None
                 yield source
@@ -192,46 +197,59 @@ class Search:
                     found if is_web(url) else self._described(found, posixpath.dirname(url), is_listed=False)
                 )
 
-    def _described(self, sources: Iterable[Source], root: str, *, is_listed: bool) -> Iterator[Source]:
+    def _described(self, found: Iterable[Found], root: str, *, is_listed: bool) -> Iterator[Found]:
         """Gives inputs their `keep_columns` from metadata files; `is_listed` if the listing shows all of these.
 
         Archives then come last, when it is known without a request which metadata files lie beside them.
         """
         if not self.keep_columns:
-            yield from sources
+            yield from found
             return
         limits = replace(LISTING_LIMITS, url_column=self.limits.url_column)
         metadata, archives = MetadataFiles(root, self.keep_columns, limits), []
-        for source in sources:
+        for source in sources_in(found):
             if source.kind == "archive":
                 archives.append(source)
             else:
                 yield metadata.described(source)
         yield from (metadata.beside(each, self.metadata if is_listed else None) for each in archives)
 
-    def _matching(self, folder: str, pattern: str) -> Iterator[File]:
+    def _matching(self, folder: str, pattern: str) -> Iterator[Files]:
         """Yields the files that match a pattern, except annotations. Warns if files named by braces are missing."""
         named = expand_braces(pattern) if BRACES.search(pattern) else []
         missing = dict.fromkeys(each for each in named if not WILDCARD.search(each))
         start = len(folder.rstrip("/"))
         skips = not (self.limits.read_annotations or ANNOTATIONS.search(f"/{pattern}/"))
-        for file in storage.list_details(folder, begins_with=literal_start(pattern)):
-            if self.keep_columns and file.url.endswith(METADATA_NAMES):
-                self.metadata[file.url] = file
-            if is_matched(file.url, folder, pattern) and not (
-                skips and self.annotations.hold(file.url, start)
-            ):
-                parts = file.url[start + 1 :].split("/") if missing else []
-                for count in range(len(parts)):
-                    missing.pop("/".join(parts[: count + 1]), None)
-                yield file
+        for listed in storage.list_pages(folder, begins_with=literal_start(pattern)):
+            if self.keep_columns:
+                self.metadata |= {file.url: file for file in listed if file.url.endswith(METADATA_NAMES)}
+            page = listed
+            if pattern != EVERYTHING:
+                page = page.where([_matches(url[start + 1 :], pattern) for url in page.urls])
+            folders = dict.fromkeys(page.folders if skips else ())
+            if of_masks := {each for each in folders if self.annotations.hold(f"{each}/", start)}:
+                page = page.where([each not in of_masks for each in page.folders])
+            for url in page.urls if missing else ():
+                for path in _paths_to(url[start + 1 :]):
+                    missing.pop(path, None)
+            yield page
         if missing and len(missing) < len(named):
             first = printable(next(iter(missing)))
             say_once(
                 f"gwm: {len(missing):,} of the {len(named):,} files that the braces name are missing, such as {first}."
             )
 
-    def _of_lists(self, tables: Sequence[Source], root: str, *, is_one: bool) -> Iterator[Source]:
+    def _in_one_resolution(self, pages: Iterable[Files]) -> Iterator[Files]:
+        """Yields the files, but each sequence of DAVIS's layout in its lowest resolution only."""
+        for may_be_davis, group in groupby(filter(None, pages), lambda page: page.mention("JPEGImages/")):
+            own = iter(group)
+            if may_be_davis:
+                own = in_pages(
+                    in_one_resolution(chain.from_iterable(own), attrgetter("url"), self.other_resolutions)
+                )
+            yield from own
+
+    def _of_lists(self, tables: Sequence[Source], root: str, *, is_one: bool) -> Iterator[Found]:
         """Yields the inputs that list files name. Of several lists, an unreadable one is yielded, to fail later."""
         listed = ListedSources(
             usual="image" if self.images else "video",
@@ -293,49 +311,77 @@ class Search:
                 self.broken.append(file)
         return any(opened)
 
-    def _group(self, files: Iterable[File], root: str, *, takes_all: bool) -> Iterator[Source]:
+    def _group(self, pages: Iterable[Files], root: str, *, takes_all: bool) -> Iterator[Found]:
         """Turns sorted files into input images and videos, buffering only the numbered images of unfinished folders."""
         open_folders: list[_Folder] = []
         start = len(root.rstrip("/")) + 1  # of names in URLs
-        own = self._without_side_files(files, len(root.rstrip("/")) if not takes_all else None)
-        for url, file, kind in with_kinds(((each.url, each) for each in own), self.limits.tiff_axes):
-            folder = url.rpartition("/")[0]
+        own = pages if takes_all else (self._without_side_files(page, start - 1) for page in pages)
+        for folder, kind, files in chain.from_iterable(map(self._by_folder_and_kind, own)):
             while open_folders and not f"{folder}/".startswith(f"{open_folders[-1].url}/"):
                 yield from self._close(open_folders.pop(), root)
-            if kind == "image":
-                if not open_folders or open_folders[-1].url != folder:
-                    told = self.frames(folder, ()) if callable(self.frames) else self.frames
-                    is_sequence = self.frames is not False
-                    open_folders.append(_Folder(url=folder, is_sequence=is_sequence, is_told=told is True))
-                current = open_folders[-1]
-                if current.is_sequence:
-                    if not current.add(file):
-                        yield from self._close(current, root)
-                    continue
-            yield from self._one(file, url[start:], kind)
+            if kind != "image":
+                for file in files:
+                    yield from self._one(file, file.url[start:], kind)
+                continue
+            if not open_folders or open_folders[-1].url != folder:
+                told = self.frames(folder, ()) if callable(self.frames) else self.frames
+                is_sequence = self.frames is not False
+                open_folders.append(_Folder(url=folder, is_sequence=is_sequence, is_told=told is True))
+            current = open_folders[-1]
+            if not current.is_sequence:
+                yield from self._stills(files, start)
+            elif not current.add(files):
+                yield from self._close(current, root)
         while open_folders:
             yield from self._close(open_folders.pop(), root)
 
-    def _without_side_files(self, files: Iterable[File], start: int | None) -> Iterator[File]:
-        """Drops files whose URL matches SIDE_FILES from index `start` on. Keeps all if `start` is None."""
-        for file in files:
-            if start is None or not SIDE_FILES.search(file.url, start):
-                yield file
-            elif suffix_of(file.url) in KINDS:
-                self.side_files += 1
+    def _without_side_files(self, page: Files, start: int) -> Files:
+        """Drops the files whose URL matches SIDE_FILES from index `start` on."""
+        if not page.mention("/.") and not any(
+            SIDE_FILES.search(f"{each}/", start) for each in {*page.folders}
+        ):
+            return page
+        is_kept = [not SIDE_FILES.search(url, start) for url in page.urls]
+        dropped = (url for url, kept in zip(page.urls, is_kept, strict=True) if not kept)
+        self.side_files += sum(suffix_of(url) in KINDS for url in dropped)
+        return page.where(is_kept)
 
-    def _close(self, folder: _Folder, root: str) -> Iterator[Source]:
-        """Yields a folder's frame sequence as one input video, and each other image as a separate input."""
-        start, images = len(root.rstrip("/")) + 1, {file.url: file for file in folder.images}
-        frames = frames_among(images) if folder.is_sequence else []
+    def _by_folder_and_kind(self, page: Files) -> Iterator[tuple[str, Kind | None, Files]]:
+        """Yields a page in runs of one folder and one kind. Files that can only be skipped are counted instead."""
+        suffixes = suffixes_of(page)
+        kinds = kinds_of(page.urls, suffixes, self.limits.tiff_axes)
+        if None in kinds:  # such as the JSON file and the caption beside each image
+            useful = ARCHIVE_SUFFIXES | (LIST_SUFFIXES - {".txt"} if self.tables is None else LIST_SUFFIXES)
+            is_kept = [bool(kind) or suffix in useful for kind, suffix in zip(kinds, suffixes, strict=True)]
+            self.unread.update(compress(suffixes, map(not_, is_kept)))
+            page, kinds = page.where(is_kept), [*compress(kinds, is_kept)]
+        stop = 0
+        for (folder, kind), run in groupby(zip(page.folders, kinds, strict=True)):
+            first, stop = stop, stop + len([*run])
+            yield folder, kind, page[first:stop]
+
+    def _stills(self, files: Files, start: int) -> Iterator[StillImages]:
+        """Yields images as inputs whose names begin at index `start`, or counts them if only videos are wanted."""
+        if files and self.images:
+            yield StillImages(files, [url[start:] for url in files.urls])
+        elif files:
+            self.photographs += len(files)
+            self.tables = None
+
+    def _close(self, folder: _Folder, root: str) -> Iterator[Found]:
+        """Yields a folder's frame sequence as one input video, and its other images as still images."""
+        start, images = len(root.rstrip("/")) + 1, Files.joined(folder.images)
+        folder.images.clear()
+        frames = frames_among(images.urls) if folder.is_sequence else []
         if frames and self._is_video(folder.url, frames):
             name = posixpath.basename(root) if folder.url == root else folder.url[start:]
-            _, sizes, versions = zip(*map(images.pop, frames), strict=True)
+            by_url = {file.url: file for file in images}
+            _, sizes, versions = zip(*map(by_url.pop, frames), strict=True)
             version = str(zlib.crc32("".join(versions).encode())) if all(versions) else ""
             yield Source(url=folder.url, name=name, kind="frames", size_bytes=sum(sizes), version=version)
-        for url, file in images.items():
-            yield from self._one(file, url[start:], "image")
-        folder.images.clear()
+            images = Files.of(by_url.values())
+        for first in range(0, len(images), PAGE_FILES):
+            yield from self._stills(images[first : first + PAGE_FILES], start)
 
     def _is_video(self, folder: str, urls: list[str]) -> bool:
         """Whether a folder's images are video frames: by the `frames` option, an earlier run, or their appearance."""
@@ -407,7 +453,15 @@ def _sizes_and_cameras(urls: list[str]) -> set[tuple[tuple[int, int], bool]]:
 
 def is_matched(url: str, root: str, pattern: str) -> bool:
     """Whether a file below `root` matches the pattern, or lies in a folder that does."""
-    if pattern == EVERYTHING:
-        return True
-    matches, parts = matcher(pattern), storage.relative(url, root).split("/")
-    return any(matches("/".join(parts[:count])) for count in range(1, len(parts) + 1))
+    return pattern == EVERYTHING or _matches(storage.relative(url, root), pattern)
+
+
+def _matches(path: str, pattern: str) -> bool:
+    return any(map(matcher(pattern), _paths_to(path)))
+
+
+def _paths_to(path: str) -> Iterator[str]:
+    """Yields a relative path, and that of each folder above it."""
+    while path:
+        yield path
+        path = path.rpartition("/")[0]

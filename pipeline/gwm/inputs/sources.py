@@ -27,6 +27,7 @@ from gwm.inputs.search import (
     is_matched,
     searched_by,
 )
+from gwm.inputs.still_images import Found, StillImages, sources_in
 from gwm.io import storage
 from gwm_model.images import anchor_positions
 
@@ -90,20 +91,24 @@ def find_images(
     search = Search(
         images=stills, frames=frames, archives=archives, limits=limits, all_resolutions=all_resolutions
     )
-    return _find(spec, root, replace(search, keep_columns=keep_columns))
+    return sources_in(find_inputs(spec, root, replace(search, keep_columns=keep_columns)))
 
 
-def _find(spec: str, root: str | None, search: "Search") -> Iterator[Source]:
+def find_inputs(spec: str, root: str | None, search: Search) -> Iterator[Found]:
+    """Yields the inputs of `find_images` as `search` finds them, with many still images at once."""
     spec = with_mark(ANYWHERE, spec) if search.limits.trust_lists and is_web(spec) else spec
     other_root = root if root and root != input_root(spec) else None
-    images, source = search.images, None
+    source = None
     for source in search.sources(spec):
+        if isinstance(source, StillImages):
+            yield _all_named_from(other_root, source)
+            continue
         named = _escaped(_named_from(other_root, source) if other_root else source)
         if search.all_resolutions and named.kind == "archive":
             named = replace(named, has_all_resolutions=True)
         yield named
-    left_out = search.left_out_in_words()
     if source is None:
+        left_out, images = search.left_out_in_words(), search.images
         what = "image or video" if images else "video"
         hint = (
             ""
@@ -111,7 +116,11 @@ def _find(spec: str, root: str | None, search: "Search") -> Iterator[Source]:
             else " (frames=true treats folders of numbered images as videos)"
         )
         raise GwmError(f"There is no {what} in {without_secrets(spec)}{hint}{left_out and f': {left_out}'}.")
-    if left_out:
+    _say_what_was_left_out_or_guessed(search)
+
+
+def _say_what_was_left_out_or_guessed(search: Search) -> None:
+    if left_out := search.left_out_in_words():
         say_once(f"gwm: {left_out}.")
     if search.guessed:
         others = f" and {len(search.guessed) - 1:,} other folders" if search.guessed[1:] else ""
@@ -130,7 +139,7 @@ def _find(spec: str, root: str | None, search: "Search") -> Iterator[Source]:
             f"gwm: left out {other}, as {lowest} has the same sequences in another resolution; name that folder "
             "itself to have it read."
         )
-    if search.with_metadata and images and search.tables is None and not search.keep_columns:
+    if search.with_metadata and search.images and search.tables is None and not search.keep_columns:
         say_once(NOT_COPIED)
     if search.unlike:
         say_once(
@@ -147,6 +156,15 @@ def _named_from(root: str, source: Source) -> Source:
         return source
     clip = f"/{source.name.rpartition('/')[2]}" if source.span_s else ""
     return replace(source, name=storage.path_from(url, root) + clip)
+
+
+def _all_named_from(root: str | None, images: StillImages) -> StillImages:
+    """Returns the images of one folder with their names escaped, and relative to `root` if that is given."""
+    names = images.names
+    if root:
+        folder, slash, _ = _named_from(root, images[0]).name.rpartition("/")
+        names = [folder + slash + name.rpartition("/")[2] for name in names]
+    return StillImages(images.files, names if "".join(names).isascii() else [*map(escaped, names)])
 
 
 def unpacked(

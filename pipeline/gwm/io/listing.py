@@ -1,6 +1,6 @@
-"""Lists the files below a folder, sorted and as a stream: on a disk, on S3, and in buckets that list by folder.
+"""Lists the files below a folder, sorted and as a stream: on a disk, and in buckets that list by folder.
 
-A large bucket is listed by several threads, each with a prefix of its own. The first files come at once.
+A large bucket is listed by several threads, each with a folder of its own. The first files come at once.
 """
 
 import base64
@@ -10,7 +10,9 @@ import stat
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from itertools import chain, groupby, islice
+from dataclasses import dataclass
+from functools import cached_property
+from itertools import chain, compress, islice
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
@@ -18,8 +20,11 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 LISTERS = 16
-PREFIXES_AT_ONCE, PAGES_AHEAD = 6, 16
-"""How many S3 prefixes are listed at once, and how many pages of 1,000 keys ahead. More would wait for the parser."""
+PAGE_FILES = 1000
+TEMPORARY_PREFIX = ".gwm-"
+"""The name prefix of files that are still being written. Listings leave them out."""
+SEPARATOR = "\0"
+"""Stands between URLs that are joined into one text, since no path has it."""
 
 
 class File(NamedTuple):
@@ -29,6 +34,74 @@ class File(NamedTuple):
     size_bytes: int
     version: str = ""
     """A stamp that changes on every write: the file's MD5 in hex if the storage has it, else an ETag or its times."""
+
+
+@dataclass(frozen=True)
+class Files:
+    """Listed files as columns. A page of them is filtered many times as fast as each `File` by itself."""
+
+    urls: list[str]
+    sizes: list[int]
+    versions: list[str]
+
+    @staticmethod
+    def of(files: Iterable[tuple[str, int, str]]) -> "Files":
+        """Gathers files, or their URLs, sizes and versions."""
+        urls, sizes, versions = [*zip(*files, strict=True)] or ((), (), ())
+        return Files([*urls], [*sizes], [*versions])
+
+    @staticmethod
+    def joined(parts: Sequence["Files"]) -> "Files":
+        """Concatenates the parts."""
+        return Files(
+            [*chain.from_iterable(part.urls for part in parts)],
+            [*chain.from_iterable(part.sizes for part in parts)],
+            [*chain.from_iterable(part.versions for part in parts)],
+        )
+
+    def __len__(self) -> int:
+        return len(self.urls)
+
+    def __iter__(self) -> Iterator[File]:
+        return map(File, self.urls, self.sizes, self.versions)
+
+    def __getitem__(self, places: slice) -> "Files":
+        return Files(self.urls[places], self.sizes[places], self.versions[places])
+
+    def where(self, is_kept: Sequence[bool]) -> "Files":
+        """Returns the files that a mask selects."""
+        urls, sizes = [*compress(self.urls, is_kept)], [*compress(self.sizes, is_kept)]
+        return Files(urls, sizes, [*compress(self.versions, is_kept)])
+
+    def mention(self, *texts: str) -> bool:
+        """Whether any URL has one of these texts. Each URL ends with SEPARATOR."""
+        return any(text in self._all_urls for text in texts)
+
+    @cached_property
+    def _all_urls(self) -> str:
+        return SEPARATOR.join(self.urls) + SEPARATOR
+
+    def listed(self) -> "Files":
+        """Returns the files for which `is_listed` holds."""
+        has_others = self.mention(f"/{SEPARATOR}", f"/{TEMPORARY_PREFIX}")
+        return self.where([*map(is_listed, self.urls)]) if has_others else self
+
+    @cached_property
+    def folders(self) -> list[str]:
+        """The URL of each file's folder."""
+        return [url.rpartition("/")[0] for url in self.urls]
+
+
+def is_listed(url: str) -> bool:
+    """Whether listings show this object, as it neither marks a folder nor is still being written."""
+    return not url.endswith("/") and not url.rpartition("/")[2].startswith(TEMPORARY_PREFIX)
+
+
+def in_pages(files: Iterable[File]) -> Iterator[Files]:
+    """Gathers a stream of files into pages."""
+    files = iter(files)
+    while page := Files.of(islice(files, PAGE_FILES)):
+        yield page
 
 
 def in_order(function: Callable[[T], R], items: Iterable[T], num_threads: int = LISTERS) -> Iterator[R]:
@@ -79,71 +152,6 @@ def _is_folder(entry: os.DirEntry[str]) -> bool:
     with contextlib.suppress(OSError):  # of a link that leads back to itself
         return entry.is_dir()
     return False
-
-
-class S3Listing:
-    """Lists the keys of one S3 bucket. `request` makes one call of ListObjectsV2 with the given arguments."""
-
-    def __init__(self, bucket: str, request: Callable[..., Mapping[str, Any]]) -> None:
-        self._bucket, self._request = bucket, request
-
-    def files(self, prefix: str, *, is_deep: bool) -> Iterator[File]:
-        """Yields the objects whose keys begin with `prefix`. Uses threads if one subfolder fills the first page."""
-        pages = self._pages(prefix, is_deep=is_deep)
-        first = next(pages)
-        keys = [entry["Key"] for entry in first.get("Contents", ())] or [prefix]
-        depth = os.path.commonprefix(keys)[len(prefix) :].count("/")  # noqa: RUF071  keys are no paths
-        if not (depth and first.get("IsTruncated")):
-            yield from self._files_of(chain([first], pages))
-            return
-        yield from self._files_of([first])
-        done = {*keys}
-        for found in in_order(self._begun, self._level(prefix, depth), PREFIXES_AT_ONCE):
-            yield from (file for file in found if file.url[len(self._bucket) + 1 :] not in done)
-
-    def existing(self, keys: Sequence[str]) -> set[str]:
-        """Returns those of some sorted keys that exist, by listing their common prefix, or longer ones if need be."""
-        prefix = os.path.commonprefix(keys)  # noqa: RUF071  keys are no paths
-        page = self._request(Bucket=self._bucket, Prefix=prefix)
-        if len(keys) == 1 or not page.get("IsTruncated"):
-            return {entry["Key"] for entry in page.get("Contents", ())}.intersection(keys)
-        groups = ([*group] for _, group in groupby(keys, lambda key: key[: len(prefix) + 1]))
-        return {*chain.from_iterable(in_order(self.existing, groups, PREFIXES_AT_ONCE))}
-
-    def _level(self, prefix: str, depth: int) -> Iterator[str | list[File]]:
-        """Yields the prefixes that lie `depth` folders below `prefix`, and between them the files at higher levels."""
-        if not depth:
-            yield prefix
-            return
-        for page in self._pages(prefix, is_deep=False):
-            files = deque(self._files_of([page]))
-            for folder in (entry["Prefix"] for entry in page.get("CommonPrefixes", ())):
-                before = sum(file.url < f"{self._bucket}/{folder}" for file in files)
-                yield from [[files.popleft() for _ in range(before)]] if before else ()
-                yield from self._level(folder, depth - 1)
-            yield [*files]
-
-    def _begun(self, found: str | list[File]) -> Iterable[File]:
-        """Returns the files below a prefix, with the first pages prefetched. A list of files is returned unchanged."""
-        if isinstance(found, list):
-            return found
-        pages = self._pages(found, is_deep=True)
-        return chain([*self._files_of(islice(pages, PAGES_AHEAD))], self._files_of(pages))
-
-    def _pages(self, prefix: str, *, is_deep: bool) -> Iterator[Mapping[str, Any]]:
-        arguments = {"Bucket": self._bucket, "Prefix": prefix} | ({} if is_deep else {"Delimiter": "/"})
-        while True:
-            yield (page := self._request(**arguments))
-            if not page.get("IsTruncated"):
-                return
-            arguments["ContinuationToken"] = page["NextContinuationToken"]
-
-    def _files_of(self, pages: Iterable[Mapping[str, Any]]) -> Iterator[File]:
-        for page in pages:
-            for entry in page.get("Contents", ()):
-                yield File(
-                    f"{self._bucket}/{entry['Key']}", int(entry["Size"]), entry.get("ETag", "").strip('"')
-                )
 
 
 Details = Mapping[str, Any]

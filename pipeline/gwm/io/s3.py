@@ -6,14 +6,15 @@ that, so if it breaks off, `storage.py` reads it again.
 
 import time
 from contextlib import suppress
-from datetime import datetime
+from contextvars import ContextVar
 from typing import Any
-from xml.etree import ElementTree
 
 import s3fs
 from botocore.exceptions import ClientError
+from fsspec.asyn import sync
 
 from gwm.io.retries import seconds_to_wait
+from gwm.io.s3_listing import PARSED, split_off_keys
 from gwm.io.storage_errors import server_code
 
 OPTIONS: dict[str, Any] = {
@@ -28,6 +29,8 @@ OPTIONS: dict[str, Any] = {
         "retries": {"mode": "standard", "total_max_attempts": 1},
     },
 }
+
+_is_own_listing = ContextVar("is_own_listing", default=False)
 
 
 class PatientS3(s3fs.S3FileSystem):  # type: ignore[misc]
@@ -45,6 +48,23 @@ class PatientS3(s3fs.S3FileSystem):  # type: ignore[misc]
 
     def mkdir(self, path: str, **_: Any) -> None:
         """Does nothing: a bucket has no folders, and s3fs would create a missing bucket."""
+
+    def list_page(self, **arguments: Any) -> Any:
+        """Makes one call of ListObjectsV2 for `S3Listing`."""
+
+        async def listed() -> Any:
+            _is_own_listing.set(True)  # for this call's task alone
+            return await self._call_s3("list_objects_v2", **arguments)
+
+        return sync(self.loop, listed)
+
+    def isdir(self, path: str) -> bool:
+        """Whether a bucket is there, or a key below a folder. s3fs would list the whole folder to find that out."""
+        bucket, key, _ = self.split_path(self._strip_protocol(path).strip("/"))
+        with suppress(FileNotFoundError):
+            page = self.list_page(Bucket=bucket, Prefix=key and f"{key}/", Delimiter="/", MaxKeys=1)
+            return not key or any(map(page.get, (PARSED, "Contents", "CommonPrefixes", "IsTruncated")))
+        return False
 
     async def _info(self, path: str, *given: Any, **named: Any) -> Any:
         """Describes a file or a folder, also under a policy that grants only a prefix.
@@ -83,24 +103,9 @@ class PatientS3(s3fs.S3FileSystem):  # type: ignore[misc]
 
 
 def _parse_keys(response_dict: dict[str, Any], customized_response_dict: dict[str, Any], **_: Any) -> None:
-    """Parses the objects in a ListObjectsV2 page, and leaves the rest to botocore's ten times slower parser."""
-    try:
-        page = ElementTree.fromstring(response_dict["body"])  # noqa: S314  as botocore does
-    except ElementTree.ParseError:
-        return
-    space = page.tag[: page.tag.find("}") + 1]
-    if objects := page.findall(f"{space}Contents"):
-        customized_response_dict["Contents"] = [
-            {
-                "Key": each.findtext(f"{space}Key", ""),
-                "Size": int(each.findtext(f"{space}Size") or 0),
-                "ETag": each.findtext(f"{space}ETag", ""),
-                "LastModified": datetime.fromisoformat(each.findtext(f"{space}LastModified") or "1970-01-01"),
-            }
-            for each in objects
-        ]
-        page[:] = [each for each in page if each.tag != f"{space}Contents"]
-        response_dict["body"] = ElementTree.tostring(page)
+    """Takes the objects out of a response to `list_page` before botocore parses it. s3fs needs its own as they are."""
+    if _is_own_listing.get() and (parsed := split_off_keys(response_dict["body"])):
+        customized_response_dict[PARSED], response_dict["body"] = parsed
 
 
 def _delay_s(

@@ -10,16 +10,15 @@ import json
 import math
 import os
 import posixpath
-import re
 import shutil
 import tempfile
 import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from functools import cache, partial
+from functools import partial
 from http import HTTPStatus
-from itertools import compress, starmap
+from itertools import chain, compress, starmap
 from pathlib import Path
 from typing import Any, BinaryIO, TypeVar, cast
 
@@ -27,19 +26,17 @@ import fsspec
 import pyarrow.fs
 from fsspec.core import split_protocol
 from fsspec.spec import AbstractBufferedFile
-from fsspec.utils import glob_translate
 
 from gwm.common.console import REFUSED, split_mark, without_secrets
 from gwm.common.errors import BadUrlError, GwmError
 from gwm.io import listing
-from gwm.io.listing import File
+from gwm.io.listing import TEMPORARY_PREFIX, File, Files, is_listed
 from gwm.io.retries import retried
+from gwm.io.s3_listing import S3Listing
 from gwm.io.storage_errors import explained, server_status
 
 T = TypeVar("T")
 
-TEMPORARY_PREFIX = ".gwm-"
-"""The name prefix of files that are still being written. Listings leave them out."""
 EMPTY_FOR_S = 5.0
 """How long a file that is being created on a disk without hard links may stay empty."""
 DELETED_AT_ONCE = 16
@@ -215,16 +212,14 @@ def list_details(url: str, *, is_deep: bool = True, begins_with: str = "") -> It
     folder do not begin with `begins_with` may be left out.
     """
     protocol = split_protocol(url)[0]
+    if protocol in S3:
+        yield from chain.from_iterable(list_pages(url, is_deep=is_deep, begins_with=begins_with))
+        return
     filesystem, path = open_filesystem(url)
     start = "" if is_local(url) else f"{protocol}://"
     with explained(url):
         if is_local(url):
             found = listing.on_disk(Path(path), is_deep=is_deep)
-        elif protocol in S3:
-            prefix = path.partition("/")[2]
-            found = _s3_listing(url).files(
-                f"{prefix.rstrip('/')}/" * bool(prefix) + begins_with, is_deep=is_deep
-            )
         elif protocol in (*GCS, *AZURE):
             found = listing.by_folder(path, partial(_list_one, url, filesystem), is_deep=is_deep)
         else:
@@ -232,15 +227,27 @@ def list_details(url: str, *, is_deep: bool = True, begins_with: str = "") -> It
             depth = None if is_deep else 1
             entries = _retried(url, lambda: filesystem.find(path, maxdepth=depth, detail=True))
             found = starmap(listing.described, sorted(entries.items()))
-        for name, num_bytes, version in found:
-            if not name.endswith("/") and not name.rsplit("/", 1)[-1].startswith(TEMPORARY_PREFIX):
-                yield File(start + name, num_bytes, version)
+        yield from (File(start + name, size, version) for name, size, version in found if is_listed(name))
 
 
-def _s3_listing(url: str) -> listing.S3Listing:
+def list_pages(url: str, *, is_deep: bool = True, begins_with: str = "") -> Iterator[Files]:
+    """Yields the files of `list_details` in pages, which may be empty. On S3, that is far quicker."""
+    protocol = split_protocol(url)[0]
+    if protocol not in S3:
+        yield from listing.in_pages(list_details(url, is_deep=is_deep))
+        return
+    bucket, _, folder = open_filesystem(url)[1].partition("/")
+    start, prefix = f"{protocol}://{bucket}/", f"{folder.rstrip('/')}/" * bool(folder) + begins_with
+    with explained(url):
+        for keys in _s3_listing(url).pages(prefix, is_deep=is_deep):
+            yield Files([start + key for key in keys.urls], keys.sizes, keys.versions).listed()
+
+
+def _s3_listing(url: str) -> S3Listing:
     filesystem, path = open_filesystem(url)
-    request = partial(filesystem.call_s3, "list_objects_v2")
-    return listing.S3Listing(path.partition("/")[0], lambda **named: _retried(url, partial(request, **named)))
+    return S3Listing(
+        path.partition("/")[0], lambda **named: _retried(url, partial(filesystem.list_page, **named))
+    )
 
 
 def _list_one(url: str, filesystem: Any, path: str) -> list[dict[str, Any]]:
@@ -274,12 +281,6 @@ def list_temporary_files(url: str, *, older_than_s: float) -> Iterator[str]:
         for path in Path(absolute(url)).rglob(f"{TEMPORARY_PREFIX}*"):
             if path.is_file() and time.time() - path.stat().st_mtime > older_than_s:
                 yield path.as_posix()
-
-
-@cache
-def glob_matcher(pattern: str) -> Callable[[str], object]:
-    """Returns a function that tests a relative path against a glob pattern with `*`, `?`, `[...]` and `**`."""
-    return re.compile(glob_translate(pattern)).fullmatch
 
 
 def read_bytes(url: str, start: int | None = None, end: int | None = None) -> bytes:

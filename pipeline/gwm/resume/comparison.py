@@ -7,6 +7,7 @@ from functools import cached_property
 from typing import Literal
 
 import numpy as np
+import numpy.typing as npt
 
 from gwm.common.errors import GwmError, UnitError
 from gwm.formats.input_index import Held, Manifest, Places
@@ -15,8 +16,10 @@ from gwm.inputs.files import present
 from gwm.inputs.kinds import Source
 from gwm.inputs.legacy_names import escaped
 from gwm.inputs.sources import frame_urls
+from gwm.inputs.still_images import StillImages
 from gwm.io import storage
 
+Mask = npt.NDArray[np.bool_]
 Outdated = Literal["replaced", "repeated"]
 """Why a result is not to be used: its input has changed, or has another result."""
 
@@ -59,6 +62,17 @@ class ResultMatcher:
         self._was_found[finished_positions] = True
         others = [sources[index] for index in np.flatnonzero(~is_finished_image).tolist()]
         return finished_positions, others
+
+    def sift_untouched(self, images: StillImages) -> tuple[Places, Mask, Mask]:
+        """Looks up many images at once, without reading any.
+
+        Returns the positions in the manifest of those that have one mask and are untouched since. Then come two masks:
+        of the images that the manifest does not know, and of those that `sift` must check.
+        """
+        places = self._manifest.untouched_places(images)
+        is_new = self._manifest.first_places(images.names) < 0
+        self._was_found[places[places >= 0]] = True
+        return places[places >= 0], is_new, (places < 0) & ~is_new
 
     def results_of(self, source: Source) -> list[tuple[Held, Outdated | None]]:
         """Returns the results of an input that `sift` has checked, the best first, each with why it is outdated."""

@@ -14,10 +14,11 @@ from gwm.formats.manifest import READERS, ShardEntry, checked_url, checked_urls
 from gwm.inputs.kinds import KINDS, MISSING, Source, is_web, suffix_of
 from gwm.inputs.legacy_names import input_url
 from gwm.inputs.lists import name_today
+from gwm.inputs.still_images import StillImages
 from gwm.inputs.web import is_signed, public_url
 from gwm.io import storage
 from gwm.io.listing import in_order
-from gwm.resume.comparison import ResultMatcher, name_below
+from gwm.resume.comparison import Mask, ResultMatcher, name_below
 from gwm.resume.units import Input, Outcome, Settled, Status
 
 EARLIER_STATUSES: tuple[Status, ...] = ("skipped", "quarantined")
@@ -72,6 +73,11 @@ class FinishedInputs:
         """Returns the chunks that hold the finished and unchanged images among `sources`, and all other inputs."""
         positions, others = self._matcher.sift(sources)
         return self._manifest.units_at(positions), others
+
+    def split_off_untouched_images(self, images: StillImages) -> tuple[list[ShardEntry], Mask, Mask]:
+        """Returns the chunks of the finished images that are untouched, and which others are new or need a check."""
+        positions, is_new, needs_check = self._matcher.sift_untouched(images)
+        return self._manifest.units_at(positions), is_new, needs_check
 
     def knows_any_without_version(self, sources: Sequence[Source]) -> bool:
         """Whether one of these inputs has a result, but no storage version that would show a change."""

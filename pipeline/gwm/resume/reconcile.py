@@ -14,6 +14,7 @@ from gwm.formats.dataset import Dataset
 from gwm.formats.input_index import Manifest
 from gwm.formats.manifest import name_hash
 from gwm.inputs.kinds import Source
+from gwm.inputs.still_images import StillImages
 from gwm.resume.corrections import correct_rows
 from gwm.resume.finished import EarlierCounts, FinishedInputs
 from gwm.resume.missing import JobScope, Missing, MissingCounts
@@ -60,6 +61,18 @@ class Reconciler:
         """Whether any input comes from a list file."""
         self._has_unchecked = False
         """Whether a list names finished inputs that are remote, so that it is not known if they have changed."""
+
+    def reconcile_stills(self, images: StillImages) -> StillImages:
+        """Reconciles listed images, and returns those that need work. Only changed or failed ones are taken singly."""
+        finished_chunks, needs_work, needs_check = self.finished.split_off_untouched_images(images)
+        self._counts.add_image_chunks(finished_chunks)
+        if needs_check.any():
+            checked = [*images.where(needs_check.tolist())]
+            left = {
+                each.url for each in self.reconcile_unchanged_images(checked) if self.reconcile_image(each)
+            }
+            needs_work[needs_check] = [each.url in left for each in checked]
+        return images.where(needs_work.tolist()) if needs_work.any() else images[:0]
 
     def reconcile_unchanged_images(self, sources: Sequence[Source]) -> list[Source]:
         """Counts a batch's finished and unchanged images at once. Returns the inputs to reconcile one by one."""

@@ -4,25 +4,26 @@ import math
 import posixpath
 import sys
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import cached_property
-from itertools import accumulate, chain, islice, takewhile
+from itertools import accumulate, chain, groupby, islice, takewhile
 from typing import get_args
 
 from gwm.common.errors import GwmError
 from gwm.config import PrepareConfig, SegmentConfig
 from gwm.formats.dataset import Dataset
 from gwm.formats.input_index import Manifest
-from gwm.formats.manifest import input_key, name_hash
+from gwm.formats.manifest import input_key, name_hash, name_hashes
 from gwm.formats.record import DatasetRecord
 from gwm.formats.side_files import SideFiles
 from gwm.inputs.columns import type_of
 from gwm.inputs.files import with_size
 from gwm.inputs.kinds import Kind, Source, is_web
 from gwm.inputs.lists import listed_name
-from gwm.inputs.search import input_root
-from gwm.inputs.sources import find_images, say_repeated_keys, unpacked
+from gwm.inputs.search import Search, input_root
+from gwm.inputs.sources import find_inputs, say_repeated_keys, unpacked
+from gwm.inputs.still_images import Found, StillImages, as_sequence, joined, sources_in
 from gwm.media.runs import WINDOW_CHUNKS
 from gwm.resume.comparison import was_video
 from gwm.resume.misread_tiffs import MisreadTiffs
@@ -76,14 +77,15 @@ class JobInputs:
         """The kinds that the inputs may have; after a complete listing, the kinds that they do have."""
         self._kinds_seen: set[Kind] = set()
         self._given_videos = videos
+        self._part, self._num_parts = parse_part(config.part)
         self._is_rerun = output is not None and videos is None
         self._manifest: Manifest | None = None
         self._checksums: dict[str, int] = {}
         """The checksums that were read to find duplicate videos, by URL."""
-        self._cache: list[Source] = []
-        self._is_too_large_to_cache = False
-        self._listing: Iterator[Source] | None = None
-        """The inputs that follow the cached ones."""
+        self._cache: list[Found] = []
+        self._num_listed = 0
+        self._listing: Iterator[Found] | None = None
+        """The inputs that follow the cached ones; None if the next iteration must list them all."""
         self._misread: MisreadTiffs | None = None
 
         if output is None:
@@ -97,55 +99,63 @@ class JobInputs:
             self.root = output.root or input_root(self.spec)
 
     def __iter__(self) -> Iterator[Source]:
-        """Yields each image, video or archive in this job's share. Raises GwmError if the config names no inputs.
+        """Yields each image, video or archive in this job's share. Raises GwmError if the config names no inputs."""
+        return sources_in(self.found())
+
+    def found(self) -> Iterator[Found]:
+        """Yields the same inputs with many still images at once, which is far quicker.
 
         It yields the cached inputs, and then continues the listing where an earlier iteration left it.
         """
-        num_yielded = 0
-        for source in self._cache:
-            num_yielded += 1
-            yield source
-        if self._listing is None or self._is_too_large_to_cache:
-            self._listing = islice(self._listed_in_part(), num_yielded, None)
-        for source in self._listing:
-            self._kinds_seen.add(source.kind)
-            self._update_cache(source)
-            yield source
+        yield from self._cache
+        if self._listing is None:
+            self._listing, self._num_listed = self._found_in_part(), 0
+        for found in self._listing:
+            self._kinds_seen.add("image" if isinstance(found, StillImages) else found.kind)
+            self._update_cache(found)
+            yield found
         self.kinds = self._kinds_seen
 
-    def _update_cache(self, source: Source) -> None:
-        """Adds an input to the cache, or empties the cache if the job has too many."""
-        if self._is_too_large_to_cache:
-            self._cache = []
-            return
-        self._cache.append(source)
-        is_from_list = source.size_bytes is None
-        capacity = MOST_KEPT_ROWS if is_from_list else MOST_KEPT
-        self._is_too_large_to_cache = len(self._cache) >= capacity
+    def _update_cache(self, found: Found) -> None:
+        """Adds inputs to the cache, or gives the cache up if the job has too many."""
+        self._num_listed += len(as_sequence(found))
+        is_from_list = isinstance(found, Source) and found.size_bytes is None
+        if self._listing is None or self._num_listed >= (MOST_KEPT_ROWS if is_from_list else MOST_KEPT):
+            self._cache, self._listing = [], None
+        else:
+            self._cache.append(found)
 
-    def _listed(self) -> Iterator[Source]:
+    def _found(self) -> Iterator[Found]:
         """Lists all input files afresh, including those that `part=` assigns to other jobs."""
         if self._given_videos is not None:
             return map(_as_listed, self._given_videos)
         config = self.config
         settings = self._record.settings
         is_flow_job = isinstance(config, PrepareConfig)
-        return find_images(
-            self.spec,
-            self.root,
+        search = Search(
+            images=not is_flow_job,
             frames=self._was_video if config.frames is None else config.frames,
             archives=is_flow_job or settings.reads_archives,
             keep_columns=() if isinstance(config, PrepareConfig) else config.keep_columns,
             limits=self.output.record.list_options(config.decode) if self.output else config.decode,
             all_resolutions=not settings.groups_recordings,
-            stills=not is_flow_job,
         )
+        return find_inputs(self.spec, self.root, search)
 
-    def _listed_in_part(self) -> Iterator[Source]:
+    def _listed(self) -> Iterator[Source]:
+        """Yields each input of `_found` by itself."""
+        return sources_in(self._found())
+
+    def _found_in_part(self) -> Iterator[Found]:
         """Lists afresh the input files that `part=` assigns to this job."""
-        if self.config.part is None:
-            return self._listed()
-        return (source for source in self._listed() if self.is_mine(name_hash(source.name)))
+        for found in self._found():
+            if self.config.part is None:
+                yield found
+            elif isinstance(found, StillImages):
+                if own := found.where([*map(self.is_mine, name_hashes(found.names).tolist())]):
+                    yield own
+            elif self.is_mine(name_hash(found.name)):
+                yield found
 
     def _inputs_of_all_parts(self) -> Iterator[Source]:
         """Returns the inputs regardless of `part=`, from the cache if the job has no parts."""
@@ -283,10 +293,7 @@ class JobInputs:
 
     def is_mine(self, hashed: int) -> bool:
         """Whether the input file whose name has this hash is in this job's share of the inputs (`part=3/8`)."""
-        if self.config.part is None:
-            return True
-        part, num_parts = parse_part(self.config.part)
-        return hashed % num_parts == part - 1
+        return hashed % self._num_parts == self._part - 1
 
     def new_videos(self, dataset: Dataset | None, among_first: int | None) -> list[InputVideo]:
         """Returns the videos, among the first `among_first` input files, that have no results in `dataset` yet."""
@@ -321,19 +328,16 @@ class JobInputs:
         # An input counts as checked only once its misread results are gone, so a run that deletes none records none.
         tiff_checks = self._misread if tidy else None
 
-        sources = iter(self)
-        while batch := list(islice(sources, LOOKED_UP_AT_ONCE)):
+        for batch in _in_batches(self.found()):
             self._mark_misread(batch, manifest)
             if tiff_checks:
                 tiff_checks.record_unaffected(batch)
-            for source in reconciler.reconcile_unchanged_images(batch):
-                work = collector.add(source)
-                if work is not None:
-                    reconciler.update_output()  # outdated results must go before new ones are written
-                    if tiff_checks:
-                        tiff_checks.record(work.sources)
-                    yield from reconciler.drain_counts()
-                    yield work
+            for work in collector.add(batch):
+                reconciler.update_output()  # outdated results must go before new ones are written
+                if tiff_checks:
+                    tiff_checks.record(work.sources)
+                yield from reconciler.drain_counts()
+                yield work
             reconciler.update_output()
             # A long run of finished inputs must not look like a listing that hangs.
             yield from reconciler.drain_counts()
@@ -344,9 +348,7 @@ class JobInputs:
         yield from reconciler.drain_counts()
         if self._is_rerun and (tidy or self.is_dry):
             reconciler.warn_of_stale_results()
-        last_images = collector.take_images()
-        if last_images is not None:
-            yield last_images
+        yield from collector.take_images()
 
     def _finish_reconciling(self, reconciler: Reconciler, dataset: Dataset, manifest: Manifest) -> None:
         """Updates the output after the whole listing, for the inputs that were merely touched or no longer exist."""
@@ -360,6 +362,20 @@ class JobInputs:
         """Marks the results of TIFF files as outdated if an earlier version of gwm may have misread them."""
         if self._misread and len(manifest):
             self._misread.mark_outdated(sources, manifest)
+
+
+def _in_batches(found: Iterable[Found]) -> Iterator[Sequence[Source]]:
+    """Gathers inputs into batches of about LOOKED_UP_AT_ONCE. Still images that came as columns stay so."""
+    for _, alike in groupby(found, type):
+        parts, count = [], 0
+        for part in map(as_sequence, alike):
+            parts.append(part)
+            count += len(part)
+            if count >= LOOKED_UP_AT_ONCE:
+                yield joined(parts)
+                parts, count = [], 0
+        if parts:
+            yield joined(parts)
 
 
 def _as_listed(video: Source) -> Source:
@@ -389,36 +405,49 @@ class _WorkCollector:
         self._chunk_images = config.chunk_images if isinstance(config, SegmentConfig) else 1
         num_web_chunks = min(WINDOW_CHUNKS, max(1, FETCHED_AHEAD // self._chunk_images))
         self._web_group_size = num_web_chunks * self._chunk_images
-        self._images: list[Source] = []
+        self._images: list[Sequence[Source]] = []
+        """The pieces of the current group of images."""
+        self._num_lacking = 0
+        """How many more images that group takes."""
         self._key_check = (
             _RepeatedKeyCheck(config) if checks_keys and isinstance(config, SegmentConfig) else None
         )
 
-    def add(self, source: Source) -> Input | None:
-        """Reconciles an input with its earlier results, and returns the next item of work if one is complete."""
-        recorded = self._reconciler.finished.as_recorded(source)
-        if recorded.kind == "image":
-            needs_work = self._reconciler.reconcile_image(recorded)
-            return self._add_to_group(source) if needs_work else None
-        max_units = None if self._clips_allowed is None else self._clips_allowed.get(source.name, 0)
-        work = self._reconciler.reconcile_video(recorded, max_units)
-        if self._key_check and source.kind == "archive":
-            self._key_check.add(source, is_new=work is not None and not work.begun)
-        return work
+    def add(self, batch: Sequence[Source]) -> Iterator[Input]:
+        """Reconciles inputs with their earlier results, and yields each item of work as soon as it is complete."""
+        if isinstance(batch, StillImages):
+            yield from self._add_to_groups(self._reconciler.reconcile_stills(batch))
+            return
+        for source in self._reconciler.reconcile_unchanged_images(batch):
+            recorded = self._reconciler.finished.as_recorded(source)
+            if recorded.kind == "image":
+                yield from self._add_to_groups([source] if self._reconciler.reconcile_image(recorded) else [])
+                continue
+            max_units = None if self._clips_allowed is None else self._clips_allowed.get(source.name, 0)
+            work = self._reconciler.reconcile_video(recorded, max_units)
+            if self._key_check and source.kind == "archive":
+                self._key_check.add(source, is_new=work is not None and not work.begun)
+            if work is not None:
+                yield work
 
-    def _add_to_group(self, image: Source) -> Input | None:
-        """Adds an image to the current group, and hands that out if it is full."""
-        self._images.append(image)
-        group_size = self._web_group_size if is_web(self._images[0].url) else self._chunk_images
-        return self.take_images() if len(self._images) == group_size else None
+    def _add_to_groups(self, images: Sequence[Source]) -> Iterator[Input]:
+        """Adds images to the current group and the following ones, and yields those that are full."""
+        start = 0
+        while start < len(images):
+            if not self._images:
+                self._num_lacking = self._web_group_size if is_web(images[start].url) else self._chunk_images
+            piece = images[start : start + self._num_lacking]
+            self._images.append(piece)
+            self._num_lacking -= len(piece)
+            start += len(piece)
+            if not self._num_lacking:
+                yield from self.take_images()
 
-    def take_images(self) -> Input | None:
-        """Returns the current group of images, or None if it is empty, and begins a new one."""
-        if not self._images:
-            return None
-        group = Input(sources=self._images, num_chunks=math.ceil(len(self._images) / self._chunk_images))
-        self._images = []
-        return group
+    def take_images(self) -> Iterator[Input]:
+        """Yields the current group of images unless it is empty, and begins a new one."""
+        if self._images:
+            sources, self._images = joined(self._images), []
+            yield Input(sources=sources, num_chunks=math.ceil(len(sources) / self._chunk_images))
 
 
 class _RepeatedKeyCheck:

@@ -6,6 +6,7 @@ from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import ShardEntry
 from gwm.inputs.kinds import Kind, Member, Source
 from gwm.inputs.layouts import FRAMES_SUFFIX
+from gwm.inputs.still_images import StillImages
 from gwm.io.listing import in_order
 from gwm.resume.to_do import JobInputs
 
@@ -15,7 +16,9 @@ def videos_of(inputs: JobInputs, masks: Dataset) -> Iterator[Source]:
     if inputs.kinds == {"image"}:
         return
     archive_urls = {}
-    for source in inputs:
+    for source in inputs.found():
+        if isinstance(source, StillImages):
+            continue
         if source.kind == "archive":
             archive_urls[source.name] = source.url
         elif source.kind != "image":

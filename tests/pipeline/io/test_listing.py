@@ -12,38 +12,107 @@ import torch
 from fsspec.implementations.memory import MemoryFileSystem
 
 from gwm.common.errors import GwmError
-from gwm.io import storage
-from gwm.io.listing import S3Listing
+from gwm.io import s3_listing, storage
+from gwm.io.s3 import PatientS3
+from gwm.io.s3_listing import S3Listing
 from gwm_model.flow import raft_weights
 from gwm_model.networks import weights
 from tests.web_server import web_server
 
 
-@pytest.mark.parametrize("seed", range(30))
-def test_prefixes_that_threads_list_give_every_key_once_and_in_order(seed: int) -> None:
-    draw = random.Random(seed)
-    names = ("/".join(draw.choices(["a", "a-1", "a.b", "b", "é"], k=draw.randint(1, 4))) for _ in range(200))
-    keys = sorted(
-        {*(f"in/{name}" for name in names), *(f"in/0/0/{number}" for number in range(draw.choice([1, 9])))}
-    )
+def bucket_of(
+    keys: list[str], requests: list[Any], *, can_skip: bool = True, page_keys: int = 3
+) -> S3Listing:
+    """A listing of these sorted keys, which notes its requests."""
 
     def request(**named: Any) -> dict[str, Any]:
-        prefix, start = named["Prefix"], int(named.get("ContinuationToken", 0))
+        requests.append(named)
+        prefix, after = (
+            named["Prefix"],
+            named.get("ContinuationToken") or named.get("StartAfter", "") * can_skip,
+        )
         below = (key.removeprefix(prefix) for key in keys if key.startswith(prefix))
-        found = [
-            *dict.fromkeys("".join(key.partition("/")[:2]) if "Delimiter" in named else key for key in below)
-        ]
-        page = [prefix + each for each in found[start : start + 3]]
+        entries = ("".join(key.partition("/")[:2]) if "Delimiter" in named else key for key in below)
+        found = [prefix + each for each in dict.fromkeys(entries) if prefix + each > after]
+        page = found[: named.get("MaxKeys", page_keys)]
         return {
             "Contents": [{"Key": key, "Size": 1} for key in page if not key.endswith("/")],
             "CommonPrefixes": [{"Prefix": key} for key in page if key.endswith("/")],
-            "IsTruncated": start + 3 < len(found),
-            "NextContinuationToken": start + 3,
+            "IsTruncated": len(page) < len(found),
+            "NextContinuationToken": max(page, default=""),
         }
 
-    assert [file.url for file in S3Listing("b", request).files("in/", is_deep=True)] == [
-        f"b/{key}" for key in keys
-    ]
+    return S3Listing("b", request)
+
+
+def tangled_keys(seed: int) -> list[str]:
+    draw = random.Random(seed)
+    names = ("/".join(draw.choices(["a", "a-1", "a.b", "b", "é"], k=draw.randint(1, 4))) for _ in range(200))
+    return sorted(
+        {*(f"in/{name}" for name in names), *(f"in/0/0/{n}" for n in range(draw.choice([1, 9, 120])))}
+    )
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_ranges_that_threads_list_give_every_key_once_and_in_order(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(s3_listing, "PAGES_AHEAD", 1 + seed % 3)
+    keys = tangled_keys(seed)
+    pages = bucket_of(keys, [], can_skip=seed % 5 > 0).pages("in/", is_deep=True)
+    assert [key for page in pages for key in page.urls] == keys
+
+
+@pytest.mark.parametrize("name", ["{number:06d}.jpg", "{hashed}.jpg", "{folder}/{hashed}.jpg"])
+def test_few_requests_of_a_long_listing_wait_for_each_other(name: str) -> None:
+    """Only the first of each range does. Nor are there many more requests than pages."""
+    hashes = (hashlib.md5(b"%d" % number).hexdigest() for number in range(6000))
+    keys = sorted(
+        "in/" + name.format(number=n, folder=n // 3000, hashed=each) for n, each in enumerate(hashes)
+    )
+    requests: list[Any] = []
+    pages = bucket_of(keys, requests, page_keys=20).pages("in/", is_deep=True)
+    assert [key for page in pages for key in page.urls] == keys
+    assert sum(each["Prefix"].endswith("/") for each in requests) < 300 / 2
+    assert len(requests) < 300 * 1.5
+
+
+def test_a_real_server_lists_in_ranges(s3: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    names = [f"{key.removeprefix('in/')}.jpg" for key in tangled_keys(1)[-40:]]
+    names = sorted(
+        [*names, *(f"{n:03d}{end}" for n in range(60) for end in [".jpg", "/1.jpg"][: 1 + (n % 7 == 6)])]
+    )
+    for name in names:
+        storage.write_bytes(f"{s3.url}/in/{name}", b"1")
+    list_page, requests = PatientS3.list_page, list[Any]()
+
+    def in_small_pages(filesystem: PatientS3, **named: Any) -> Any:
+        requests.append(named)
+        return list_page(filesystem, **{"MaxKeys": 4, **named})
+
+    monkeypatch.setattr(PatientS3, "list_page", in_small_pages)
+    monkeypatch.setattr(s3_listing, "PAGES_AHEAD", 1)
+    assert sorted(storage.list_files(f"{s3.url}/in")) == [f"{s3.url}/in/{name}" for name in names]
+    assert any(each.get("StartAfter", "").endswith(s3_listing.LAST_CHARACTER) for each in requests)
+    requests.clear()
+    assert [storage.is_folder(s3.url + path) for path in ("", "/in", "/i", f"/in/{names[0]}")] == [1, 1, 0, 0]
+    assert [each["MaxKeys"] for each in requests] == [1] * 4, "no folder is listed to see that it is one"
+
+
+@pytest.mark.parametrize(
+    ("entries", "expected"),
+    [
+        (['<Key>a+b%2B</Key><ETag>"1-2"</ETag><Size>3</Size>'], [("a b+", 3, "1-2")]),
+        (["<Size>3</Size><Key>a</Key><ETag>&#34;f&#34;</ETag>"] * 2, [("a", 3, "f")] * 2),
+        (["<Key>a&amp;b</Key><ETag>f</ETag><Size>3</Size>"], None),
+        (["<Key>a</Key><Size>3</Size>", "<Key>b</Key><ETag>f</ETag><Size>3</Size>"], None),
+    ],
+)
+def test_a_page_that_is_not_plain_is_left_to_the_full_parser(entries: list[str], expected: Any) -> None:
+    rest = "<Result><EncodingType>url</EncodingType>{}</Result>"
+    body = rest.format("".join(f"<Contents>{entry}</Contents>" for entry in entries))
+    parsed = s3_listing.split_off_keys(body.encode())
+    assert (parsed and ([*parsed[0]], parsed[1].decode())) == (expected and (expected, rest.format("")))
 
 
 def test_s3_gives_odd_names_and_the_md5_of_each_object(s3: Any) -> None:

@@ -14,7 +14,8 @@ from gwm.config import PrepareConfig
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import FOLDER, name_hash
 from gwm.resume import to_do
-from gwm.resume.units import Outcome
+from gwm.resume.reconcile import Reconciler
+from gwm.resume.units import Input, Outcome
 from gwm.resume.verify import verify
 
 
@@ -146,3 +147,25 @@ def test_each_pass_gives_all_inputs_once(
     inputs = to_do.JobInputs(PrepareConfig(videos=str(tmp_path), output=str(tmp_path / "flow")))
     for count in (2, 5, None, 3, None):
         assert [source.name for source in islice(inputs, count)] == names[:count]
+
+
+def test_only_images_that_were_written_again_are_looked_at_singly(
+    segment_stages: Any, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The others stay in columns, and new and changed ones form their groups in the order of the listing."""
+    config = segment_stages.config(chunk_images=3)
+    segment_stages.run(config)
+    segment_stages.run(config)  # it adds the files' stamps to the manifest
+    for name in ("a2", "c", "k2", "m", "z"):
+        write_photograph(folder / f"{name}.png", side=30)
+    (folder / "f.png").write_bytes((folder / "f.png").read_bytes())
+    singly, reconcile = list[str](), Reconciler.reconcile_unchanged_images
+    monkeypatch.setattr(
+        Reconciler,
+        "reconcile_unchanged_images",
+        lambda own, sources: singly.extend(each.name for each in sources) or reconcile(own, sources),
+    )
+    inputs = to_do.JobInputs(config)
+    left = [each for each in inputs.to_do(inputs.output, inputs.manifest()) if isinstance(each, Input)]
+    assert [each.sources.names for each in left] == [["a2.png", "c.png", "k2.png"], ["m.png", "z.png"]]
+    assert singly == ["c.png", "f.png", "m.png"]
