@@ -187,10 +187,10 @@ def run_command(kind: str, output: str, model: str) -> None:
             f"model={model}",
             "write_files=false",
             "report.num_samples=0",
-            "placement.segment_images.num_actors=4",
+            "placement.segment_images.num_actors=2",
             # Or two cores would run one task of each stage at a time, and the driver would mostly wait.
-            "placement.load_chunk.num_cpus=0.1",
-            "placement.write_mask_shard.num_cpus=0.1",
+            "placement.load_chunk.num_cpus=0.25",
+            "placement.write_mask_shard.num_cpus=0.25",
         ]
     else:
         stand_ins = {
@@ -204,9 +204,9 @@ def run_command(kind: str, output: str, model: str) -> None:
             "prepare",
             "estimate_flow.estimator=dis",
             "decode.value_range=[0,255]",
-            "placement.estimate_flow.num_actors=4",
-            "placement.decode_clip.num_cpus=0.1",
-            "placement.write_flow_shard.num_cpus=0.1",
+            "placement.estimate_flow.num_actors=2",
+            "placement.decode_clip.num_cpus=0.25",
+            "placement.write_flow_shard.num_cpus=0.25",
         ]
     stage = "segment_images" if kind in OF_IMAGES else "estimate_flow"
     assert (

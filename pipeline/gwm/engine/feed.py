@@ -7,13 +7,16 @@ is split into several datasets.
 
 A page is one task of the first stage. Inputs share pages, because most are planned in less time than a task takes to
 start. Any other unit has its own, so that such units spread over all workers.
+
+The driver's time goes with the number of tasks. So once a job's network has proved quick, as on a GPU, several units
+share each later task. Their number travels with the page, so that a repeated task yields the same rows.
 """
 
 import pickle
 import time
 import traceback
-import zlib
 from bisect import bisect_left
+from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -46,10 +49,17 @@ speed it would starve Ray's scheduler, which shares the interpreter."""
 RESULTS_OF_A_DATASET = 100_000
 """A new dataset starts after this many results, restarting the pool's workers. Ray keeps 1 kB a result and stage."""
 SECONDS_BETWEEN_COUNTS = 5.0
+MOST_TOGETHER = 4
+"""The most units that share a task: 1,024 images of a large job, whose pixels take 350 MB."""
+TASKS_WATCHED = 32
+"""Units share tasks if each of so many latest tasks of the network had room for them. A small job ends before."""
 
 
 class Feed:
-    """Streams units of work into Ray datasets. A row has a pickled batch of `units`, and the `position` after it."""
+    """Streams units of work into Ray datasets.
+
+    A row has a pickled batch of `units`, the `position` after it, and how many of their results go on `together`.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._pages, self._limit_file = folder / "units", folder / "limit"
@@ -59,6 +69,7 @@ class Feed:
         self._has_result, self._is_over = Event(), Event()
         self._reached = self._limit = self._num_results = self._ends_at = 0
         self._units_ahead, self._counted_s = 0, -SECONDS_BETWEEN_COUNTS
+        self._rooms = deque([1] * TASKS_WATCHED, maxlen=TASKS_WATCHED)
 
     @staticmethod
     @contextmanager
@@ -107,6 +118,10 @@ class Feed:
             if (limit := self._reached + self._inputs_ahead()) > self._limit:
                 self._set_limit(limit)
 
+    def note_room(self, num_units: int) -> None:
+        """Notes for how many units like its own a task of the network had the time and the memory."""
+        self._rooms.append(min(num_units, MOST_TOGETHER))
+
     def _inputs_ahead(self) -> int:
         if time.monotonic() - self._counted_s >= SECONDS_BETWEEN_COUNTS:
             num_cpus = int(ray.cluster_resources().get("CPU", 0))  # type: ignore[no-untyped-call]
@@ -118,7 +133,7 @@ class Feed:
     def _set_limit(self, limit: int, *, is_last: bool = False) -> None:
         self._limit = limit
         temporary = self._limit_file.with_suffix(".new")
-        temporary.write_text(f"{limit} {is_last:d}")
+        temporary.write_text(f"{limit} {is_last:d} {min(self._rooms)}")
         temporary.replace(self._limit_file)
 
     def write_pages(self, units: Iterable[Any]) -> None:
@@ -135,7 +150,8 @@ class Feed:
                 if isinstance(content, list):
                     self._starts.append((number - len(content), pages.tell()))
                     # Compressed, because the file holds all inputs.
-                    content = len(content), zlib.compress(pickle.dumps(content, protocol=5), 1)
+                    pickled = pickle.dumps(content, protocol=5)
+                    content = len(content), pa.compress(pickled, "zstd", asbytes=True), len(pickled)
                 pages.write(pickle.dumps(content))
                 pages.flush()
 
@@ -207,16 +223,21 @@ def read_pages(file: Path, limit_file: Path, position: int, offset: int) -> Iter
                 continue
             if isinstance(page, Exception):
                 raise page
-            if page is None or not _is_let_in(position, limit_file):
+            if page is None or not (together := _let_in(position, limit_file)):
                 return
-            position += page[0]
-            yield pa.table({"units": [zlib.decompress(page[1])], "position": [position]})
+            num_units, compressed, num_bytes = page
+            position += num_units
+            units = pa.decompress(compressed, num_bytes, "zstd", asbytes=True)
+            yield pa.table({"units": [units], "position": [position], "together": [together]})
 
 
-def _is_let_in(position: int, limit_file: Path) -> bool:
-    """Waits until the batch at input `position` may be read. Returns False if it belongs to the next Ray dataset."""
+def _let_in(position: int, limit_file: Path) -> int | None:
+    """Waits until the batch at input `position` may be read, and returns how many units then share a task.
+
+    Returns None if the batch belongs to the next Ray dataset.
+    """
     while True:
-        limit, is_last = map(int, limit_file.read_text().split())
+        limit, is_last, together = map(int, limit_file.read_text().split())
         if position < limit or is_last:
-            return position < limit
+            return together if position < limit else None
         time.sleep(SECONDS_BETWEEN_LOOKS)

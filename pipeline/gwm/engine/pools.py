@@ -25,6 +25,9 @@ SHARE_OF_OTHER_STAGES = 1 / 8
 """Share of a cluster's CPUs left to the other stages, where a stage's workers compute on CPUs and fill it."""
 WORKER_BYTES = 2 * 2**30
 """The memory that is assumed for each CPU worker with a network, when a pool is sized to fill the cluster."""
+TASKS_IN_STORE, MOST_TASK_BYTES = 6, 2**29
+"""A worker's part of the object store must hold the rows of so many tasks: Ray Data uses half of the store, for rows
+that are being made, that wait, and that are in work. A task copies its row twice, hence the fixed limit."""
 POOLS = "gwm-pool"
 """Begins the key of each pool that shares the cluster: `gwm-pool START DEVICE JOB`."""
 
@@ -107,6 +110,12 @@ class Pool:
             return int(cluster.get("GPU", 0.0) / self.place.num_gpus)
         room = _room_on_cpus(self.place, cluster)
         return min(room, int(_cpus_for_pools(cluster) / self.num_cpus + 1e-6)) if self.num_cpus else room
+
+    def task_bytes(self) -> float:
+        """Returns the size up to which several units may share a task."""
+        cluster = _cluster()
+        num_workers = self.place.num_actors or max(1, self._room(cluster))
+        return min(MOST_TASK_BYTES, cluster.get("object_store_memory", 0.0) / num_workers / TASKS_IN_STORE)
 
     def options(self) -> dict[str, Any]:
         """Returns the keyword arguments of Dataset.map for the pool's stage."""

@@ -24,9 +24,6 @@ from gwm.resume.units import Bundle, Ended, Failure, Outcome, Timed, Unit, add_s
 In = TypeVar("In")
 Out = TypeVar("Out")
 
-BUNDLE_S = 60.0
-"""After this many seconds, the finished units of a bundle go on without the others."""
-
 
 class Stage(Generic[In, Out]):
     """One operator of a job, such as decoding, running the network, or writing."""
@@ -61,6 +58,7 @@ class Stage(Generic[In, Out]):
 
         If a result is a list, one worker of the next stage processes its items in order. A job's first stage must yield
         something for each input: the feed admits more inputs only when results come back, and would otherwise stall.
+        The number of results must not depend on the clock: Ray fails a task that yields another when it is repeated.
         """
         raise NotImplementedError
 
@@ -103,18 +101,8 @@ class Stage(Generic[In, Out]):
 
 
 def kept_together(unit: object, results: Iterable[Any]) -> Iterator[Any]:
-    """Yields a stage's results for a unit of work; those for a bundle are a bundle again, or several after BUNDLE_S."""
-    if not isinstance(unit, Bundle):
-        yield from results
-        return
-    made, since_s = [], time.monotonic()
-    for result in results:
-        made.append(result)
-        if time.monotonic() - since_s > BUNDLE_S:
-            yield Bundle(made)
-            made, since_s = [], time.monotonic()
-    if made:
-        yield Bundle(made)
+    """Yields a stage's results for a unit of work; those for a bundle are one bundle again."""
+    yield from [Bundle([*results])] if isinstance(unit, Bundle) else results
 
 
 def failed(unit: Unit, stage: str, error: UnitError) -> Failure:

@@ -33,10 +33,12 @@ from gwm.resume.units import WAITING, Bundle, Ended, Failure, Postponed, add_sec
 
 Place = TaskPlacement | StagePlacement
 Row = dict[str, Any]
-"""A row of a Ray dataset: units that one worker does, one after another."""
+"""A row of a Ray dataset: units that one worker does, one after another. `_row` makes it."""
 
 MAX_BLOCKS = 1024
 """The most Ray blocks for a list of units. In a longer list, several units share a block, and so a worker."""
+TASK_S = 20.0
+"""Several units share a task only if the network does them all in this time, so that a job's end waits for none."""
 
 MAX_NEW_PROCESSES = 10
 """How often a worker restarts itself after device faults. Beyond MAX_WORKER_RESTARTS, Ray would end the job."""
@@ -52,7 +54,7 @@ def run_on_ray(
     stages: Iterable[tuple[Stage[Any, Any], Place]], units: Iterable[Any], faulty_devices: Mapping[str, int]
 ) -> Iterator[Any]:
     """Runs the stages on Ray workers, and yields the last stage's results. `faulty_devices` have failed before."""
-    stages, relay = fitted_to_machine([*stages]), ProgressRelay()
+    stages, relay = _sharing_last_task(fitted_to_machine([*stages])), ProgressRelay()
     datasets: Iterator[ray.data.Dataset]
     with ExitStack() as stack:
         if isinstance(units, Sequence):
@@ -79,10 +81,23 @@ def run_on_ray(
             for row in dataset.iter_rows():
                 has_begun.set()
                 if feed is not None:
+                    if row["room"]:
+                        feed.note_room(int(row["room"]))
                     feed.note_result(int(row["position"]))
                 if row["has_reported"]:
                     receive()
                 yield from unbundled(pickle.loads(row["units"]))  # noqa: S301  as all here, made by `_row`
+
+
+def _sharing_last_task(
+    stages: Sequence[tuple[Stage[Any, Any], Place]],
+) -> list[tuple[Stage[Any, Any], Place]]:
+    """Gives the stages behind the network the resources of the most demanding one, so that Ray fuses them."""
+    first = 1 + max(
+        (number for number, (stage, _) in enumerate(stages) if stage.has_network), default=len(stages)
+    )
+    last = stages[first:]
+    return [*stages[:first], *((stage, max((place for _, place in last), key=cpus_of)) for stage, _ in last)]
 
 
 @contextmanager
@@ -134,6 +149,7 @@ def _on_pool(
             },
             "faulty": dict(faulty_devices),
             "relay": relay,
+            "task_bytes": pool.task_bytes(),
         },
         **options,
     )
@@ -149,10 +165,16 @@ def _in_tasks(
     @wraps(stage.work)
     def operator(row: Row) -> Iterator[Row]:
         stage.load("cpu", torch_threads(place))
-        for unit in pickle.loads(row["units"]):  # noqa: S301
-            with relay.sending() as has_sent:
-                for made in kept_together(unit, stage(unit)):
-                    yield _row(made, row, has_reported=has_sent())
+        made: list[Any] = []
+        with relay.sending() as has_sent:
+            for unit in pickle.loads(row["units"]):  # noqa: S301
+                for result in kept_together(unit, stage(unit)):
+                    made += result if isinstance(result, list) else [result]
+                    if len(made) >= row["together"]:
+                        yield _row(made, row, has_reported=has_sent())
+                        made = []
+            if made:
+                yield _row(made, row, has_reported=has_sent())
 
     operator.__name__ = operator.__qualname__ = stage.name()
     return dataset.flat_map(operator, **tasks(place))
@@ -262,26 +284,36 @@ def device_name() -> str:
 class _NetworkWorker(DeviceWorker):
     """A Ray actor that runs a neural network on one unit of work at a time, and records its idle time before each."""
 
-    def __init__(self, relay: ProgressRelay, **arguments: Any) -> None:
+    def __init__(self, relay: ProgressRelay, task_bytes: float, **arguments: Any) -> None:
         relay.announce_worker()
         super().__init__(**arguments)
-        self._relay = relay
+        self._relay, self._task_bytes = relay, task_bytes
         self._idle_since_s: float | None = None
 
     def __call__(self, row: Row) -> Row:
-        waited_s = 0.0 if self._idle_since_s is None else time.monotonic() - self._idle_since_s
+        began_s = time.monotonic()
+        units = pickle.loads(row["units"])  # noqa: S301
+        num_computed = sum(not isinstance(unit, Ended) for unit in units)
         with self._relay.sending() as has_sent:
-            made = [self.do(unit) for unit in pickle.loads(row["units"])]  # noqa: S301
-        add_seconds(made, WAITING, waited_s)
+            made = [self.do(unit) for unit in units]
+        add_seconds(made, WAITING, 0.0 if self._idle_since_s is None else began_s - self._idle_since_s)
         self._idle_since_s = time.monotonic()
-        return _row(made, row, has_reported=has_sent())
+        result = _row(made, row, has_reported=has_sent())
+        num_bytes = max(len(row["units"]), len(result["units"]))
+        fullness = max(num_bytes / self._task_bytes, (self._idle_since_s - began_s) / TASK_S)
+        return result | {"room": max(1, int(num_computed / fullness)) if num_computed else 0}
 
 
 def _row(made: object, before: Row | None = None, *, has_reported: bool = False) -> Row:
-    """Pickles a stage's result into a Ray Data row, which keeps the stream position of the input row `before`."""
+    """Pickles a stage's results into a Ray Data row, which keeps what its input row `before` holds for the feed.
+
+    `room` is the number of such units that a task of the network has room for; 0 if it has computed none.
+    """
     before = before or {}
     return {
         "units": pickle.dumps(made if isinstance(made, list) else [made], protocol=5),
         "position": int(before.get("position", 0)),
+        "together": int(before.get("together", 1)),
+        "room": int(before.get("room", 0)),
         "has_reported": bool(has_reported or before.get("has_reported")),
     }

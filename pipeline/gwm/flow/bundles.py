@@ -5,13 +5,11 @@ bundles by frame size, because only frames of one size can share a batch. Each c
 """
 
 import math
-import time
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain
 
 from gwm.config import DecodeConfig
-from gwm.engine.stage import BUNDLE_S
 from gwm.resume.units import Bundle, Clip, Failure, Input, Outcome
 
 Planned = Clip | Failure | Outcome
@@ -101,7 +99,6 @@ def in_bundles(planned: Iterable[Planned], max_frames: int) -> Iterator[Bundle |
     """Yields clips in bundles of one frame size and up to `max_frames` frames; what is left over shares bundles."""
     # By frame size, which is None for failures and counts.
     waiting: dict[tuple[int, int] | None, list[Planned]] = {}
-    last_yield_s = time.monotonic()
     for unit in planned:
         size = (unit.height_px, unit.width_px) if isinstance(unit, Clip) else None
         ready = []
@@ -114,13 +111,7 @@ def in_bundles(planned: Iterable[Planned], max_frames: int) -> Iterator[Bundle |
             waiting.setdefault(size, []).append(unit)
             if _num_frames(waiting[size]) >= max_frames:
                 ready.append(waiting.pop(size))
-        # If planning is slow, the later stages do not wait for full bundles.
-        if not ready and time.monotonic() - last_yield_s > BUNDLE_S:
-            ready = _join_leftovers(waiting.values(), max_frames)
-            waiting = {}
-        for units in ready:
-            yield _bundle(units)
-            last_yield_s = time.monotonic()
+        yield from map(_bundle, ready)
     yield from map(_bundle, _join_leftovers(waiting.values(), max_frames))
 
 

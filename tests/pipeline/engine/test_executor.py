@@ -3,6 +3,7 @@
 import pickle
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from itertools import chain
@@ -37,6 +38,7 @@ from gwm.engine.workers import run_on_ray
 from gwm.engine.workload import Workload
 from gwm.formats.dataset import Dataset
 from gwm.inputs.kinds import Kind, Source
+from gwm.inputs.still_images import sources_in
 from gwm.masks.load_chunk import LoadChunk
 from gwm.masks.plan_chunks import PlanChunks
 from gwm.masks.segment_images import RefineMasks
@@ -176,7 +178,7 @@ def test_a_page_that_is_only_half_written_is_waited_for(
     whole, growing, limit = tmp_path / "units", tmp_path / "growing", tmp_path / "limit"
     inputs = some_inputs()[:5]
     Feed(tmp_path).write_pages(inputs)
-    limit.write_text("100 0")
+    limit.write_text("100 0 1")
     growing.touch()
     left = iter(whole.read_bytes())
 
@@ -263,6 +265,55 @@ def test_each_unit_of_a_stream_gets_its_own_task() -> None:
     """Or one core would compute the cues of 64 units in turn, while the others and the GPUs wait."""
     done = dict(Executor(on_ray=True).run([DoneBy()], iter(range(12))))
     assert (sorted(done), len({*done.values()})) == ([*range(12)], 12)
+
+
+class NotesTask(Stage[Any, Any]):
+    """Adds its task to those of a unit's earlier stages."""
+
+    def work(self, unit: tuple[Any, ...]) -> Iterator[tuple[Any, ...]]:
+        yield *unit, ray.get_runtime_context().get_task_id()
+
+
+class NotesTaskInPool(NotesTask):
+    has_network = True
+
+
+def test_the_stages_behind_the_network_share_a_task() -> None:
+    pool, half, quarter = StagePlacement(num_cpus=0.25, num_actors=1), *map(cpus, (0.5, 0.25))
+    stages: Any = [
+        (NotesTask(), half),
+        (NotesTaskInPool(), pool),
+        (NotesTask(), half),
+        (NotesTask(), quarter),
+    ]
+    ((load, network, refine, write),) = run_on_ray(stages, [()], {})
+    assert (len({load, network, refine}), write) == (3, refine)
+
+
+def cpus(count: float) -> TaskPlacement:
+    return TaskPlacement(num_cpus=count)
+
+
+class PlansMany(Stage[int, tuple[int]]):
+    def work(self, unit: int) -> Iterator[tuple[int]]:
+        yield from ((10 * unit + number,) for number in range(10))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("task_bytes", "most"), [(2**30, feed.MOST_TOGETHER), (1, 1)])
+def test_units_share_tasks_once_the_network_has_had_room_for_them(
+    task_bytes: int, most: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, value in {"TASKS_WATCHED": 2, "MIN_INPUTS_AHEAD": 1, "MIN_UNITS_AHEAD": 8}.items():
+        monkeypatch.setattr(feed, name, value)
+    monkeypatch.setattr(Pool, "task_bytes", lambda _: task_bytes)
+    pool = StagePlacement(num_cpus=0.25, num_actors=1)
+    stages: Any = [(PlansMany(), cpus(0.25)), (NotesTask(), cpus(0.5)), (NotesTaskInPool(), pool)]
+    done = sorted(run_on_ray(stages, iter(range(6)), {}))
+    assert [number for number, _, _ in done] == [*range(60)]
+    for stage in (1, 2):
+        units_by_task = Counter(unit[stage] for unit in done)
+        assert (units_by_task[done[0][stage]], max(units_by_task.values())) == (1, most)
 
 
 class Refuses(Stage[int, int]):
@@ -443,14 +494,14 @@ def test_a_slow_listing_of_finished_photographs_is_no_hang(
     segment_stages.run(config)
     monkeypatch.setattr(to_do, "LOOKED_UP_AT_ONCE", 2)
     monkeypatch.setattr(feed, "PAGE_S", 0.0)
-    heard, listed = Semaphore(12), to_do.JobInputs._listed
+    heard, listed = Semaphore(12), to_do.JobInputs._found
 
     def slowly(inputs: to_do.JobInputs) -> Iterator[Source]:
-        for source in listed(inputs):
+        for source in sources_in(listed(inputs)):
             assert heard.acquire(timeout=PATIENCE_S), "nothing reached Ray while finished inputs were skipped"
             yield source
 
-    monkeypatch.setattr(to_do.JobInputs, "_listed", slowly)
+    monkeypatch.setattr(to_do.JobInputs, "_found", slowly)
     output, skipped = Dataset.read(config.output, kind="masks"), 0
     finished = to_do.JobInputs(config).to_do(output, output.take_up())
     for outcome in Executor(on_ray=True).run([Passes()], chain([0], finished)):  # one unit sets Ray to work

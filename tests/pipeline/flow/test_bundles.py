@@ -1,6 +1,8 @@
 """A budget's frames of different videos share tasks and batches, but not their shards or their failures."""
 
+import itertools
 import json
+import time
 from collections import Counter
 from collections.abc import Iterator
 from functools import partial
@@ -18,7 +20,7 @@ from gwm.common.errors import UnitError
 from gwm.config import DecodeConfig
 from gwm.engine import stage
 from gwm.engine.executor import DeviceError, Executor
-from gwm.flow import bundles, estimate_flow
+from gwm.flow import estimate_flow
 from gwm.flow.bundles import VideoGroup, in_bundles, in_groups
 from gwm.flow.decode_clip import DecodeClip
 from gwm.inputs.kinds import Source
@@ -135,8 +137,10 @@ def test_clips_of_one_size_fill_bundles_and_large_ones_travel_alone(monkeypatch:
     assert widths == [{426: 32}, {426: 32}, {320: 20}, {136: 20}, {426: 16}]
     few = [clip(240, 426), clip(1080, 1920), clip(240, 320, 30), clip(240, 136, 32)]
     assert [*in_bundles(few, 32)] == [few[1], few[3], Bundle([few[0], few[2]])]
-    monkeypatch.setattr(bundles, "BUNDLE_S", -1.0)  # planning is slow
-    assert [*in_bundles(clips, 32)] == clips
+    monkeypatch.setattr(
+        time, "monotonic", itertools.count(step=1000).__next__
+    )  # a repeated task may be far slower
+    assert [*in_bundles(few, 32)] == [few[1], few[3], Bundle([few[0], few[2]])]
 
 
 class Passes(stage.Stage[Clip, Clip]):
@@ -151,13 +155,13 @@ class OnFaultyGpu(Passes):
         raise RuntimeError("CUDA error: an illegal memory access was encountered")
 
 
-def test_a_slow_bundle_goes_on_in_parts_and_a_faulty_gpu_is_not_its_fault(
+def test_a_slow_bundle_stays_whole_and_a_faulty_gpu_is_not_its_fault(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     bundle = Bundle([clip(8, 8), clip(8, 16)])
-    assert [*stage.kept_together(bundle, Passes()(bundle))] == [bundle]
-    monkeypatch.setattr(stage, "BUNDLE_S", -1.0)
-    assert [len(each.units) for each in stage.kept_together(bundle, Passes()(bundle))] == [1, 1]
+    with monkeypatch.context() as slowly:
+        slowly.setattr(time, "monotonic", itertools.count(step=1000).__next__)
+        assert [*stage.kept_together(bundle, Passes()(bundle))] == [bundle]
     with pytest.raises(DeviceError, match=r"last a\.mp4 and others on"):
         next(Executor().run([OnFaultyGpu()], lambda: [bundle]))
 
