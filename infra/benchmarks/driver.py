@@ -189,7 +189,8 @@ def run_command(kind: str, output: str, model: str) -> None:
             "report.num_samples=0",
             "placement.segment_images.num_actors=2",
             # Or two cores would run one task of each stage at a time, and the driver would mostly wait.
-            "placement.load_chunk.num_cpus=0.25",
+            # With the 0.25 CPUs of the planning stage, Ray would fuse the two.
+            "placement.load_chunk.num_cpus=0.3",
             "placement.write_mask_shard.num_cpus=0.25",
         ]
     else:
@@ -205,7 +206,7 @@ def run_command(kind: str, output: str, model: str) -> None:
             "estimate_flow.estimator=dis",
             "decode.value_range=[0,255]",
             "placement.estimate_flow.num_actors=2",
-            "placement.decode_clip.num_cpus=0.25",
+            "placement.decode_clip.num_cpus=0.3",
             "placement.write_flow_shard.num_cpus=0.25",
         ]
     stage = "segment_images" if kind in OF_IMAGES else "estimate_flow"

@@ -110,6 +110,7 @@ class SegmentPlacement(ClusterPlacement):
     refine_masks: TaskPlacement = SHARES_A_CPU
     """Beside GPUs, and with refine.method=crf: enlarges and encodes masks, and postprocesses unless the decoder has."""
     write_mask_shard: TaskPlacement = WAITS_FOR_STORAGE
+    """It shares its task with `refine_masks`, if that runs, and the task reserves the larger number of CPUs."""
     track_objects: TaskPlacement = TaskPlacement()
     write_overlay: TaskPlacement = TaskPlacement()
 

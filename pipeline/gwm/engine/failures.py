@@ -125,7 +125,7 @@ def failure_sentence(error: BaseException) -> GwmError | None:
 def _no_progress(message: str) -> str:
     """Returns the error message for Ray Data's no-progress timeout, whose text lists the running operators."""
     running = re.findall(r"- (.+): (\d+) active", message)
-    busy = [stage_name(operator) for operator, active in running if int(active)]
+    busy = [_stage_names(operator) for operator, active in running if int(active)]
     waiting = [stage_name(operator) for operator, _ in running]
     seconds = re.search(r"timeout: (\d+)s", message)
     what = f"{busy[0]} hangs" if busy else f"{waiting[0]} gets no worker" if waiting else "the cluster hangs"
@@ -133,6 +133,11 @@ def _no_progress(message: str) -> str:
         f"The job made no progress for {seconds[1] if seconds else '?'} s (placement.no_progress_timeout_s): {what}. "
         "Completed shards are saved. Rerun the command to resume."
     )
+
+
+def _stage_names(operator: str) -> str:
+    """Returns the name of a Ray operator's stage, or of each if it has fused several."""
+    return " or ".join(map(stage_name, operator.split("->")))
 
 
 def _workers(message: str) -> str:

@@ -51,8 +51,10 @@ RESULTS_OF_A_DATASET = 100_000
 SECONDS_BETWEEN_COUNTS = 5.0
 MOST_TOGETHER = 4
 """The most units that share a task: 1,024 images of a large job, whose pixels take 350 MB."""
-TASKS_WATCHED = 32
-"""Units share tasks if each of so many latest tasks of the network had room for them. A small job ends before."""
+TASKS_WATCHED = 16
+"""Units share tasks if each of so many latest tasks of the network had room for them."""
+FIRST_RESULTS = 32
+"""Until so many results, only an input for each CPU is admitted ahead. Admitted units keep their own tasks."""
 
 
 class Feed:
@@ -98,7 +100,7 @@ class Feed:
         start = 0, 0
         while True:
             self._reached, self._ends_at = start[0], self._num_results + RESULTS_OF_A_DATASET
-            self._set_limit(start[0] + max(MIN_INPUTS_AHEAD, self._inputs_ahead() // UNITS_AHEAD_OF_A_CPU))
+            self._set_limit(start[0] + self._inputs_ahead(is_start=True))
             # A reader that waits for the stages would hold a CPU for as long as the job runs.
             reader = _Pages(self._pages, self._limit_file, start)
             yield ray.data.read_datasource(reader, override_num_blocks=1, ray_remote_args={"num_cpus": 0})
@@ -115,20 +117,23 @@ class Feed:
             self._set_limit(self._limit, is_last=True)
         elif self._num_results < self._ends_at:
             self._reached = max(self._reached, position)
-            if (limit := self._reached + self._inputs_ahead()) > self._limit:
+            limit = self._reached + self._inputs_ahead(is_start=self._num_results < FIRST_RESULTS)
+            if limit > self._limit:
                 self._set_limit(limit)
 
     def note_room(self, num_units: int) -> None:
         """Notes for how many units like its own a task of the network had the time and the memory."""
         self._rooms.append(min(num_units, MOST_TOGETHER))
 
-    def _inputs_ahead(self) -> int:
+    def _inputs_ahead(self, *, is_start: bool) -> int:
         if time.monotonic() - self._counted_s >= SECONDS_BETWEEN_COUNTS:
             num_cpus = int(ray.cluster_resources().get("CPU", 0))  # type: ignore[no-untyped-call]
             self._units_ahead = max(MIN_UNITS_AHEAD, UNITS_AHEAD_OF_A_CPU * num_cpus)
             self._counted_s = time.monotonic()
         units_each = max(1.0, self._num_results / max(1, self._reached))
-        return max(MIN_INPUTS_AHEAD, int(self._units_ahead / units_each))
+        return max(
+            MIN_INPUTS_AHEAD, int(self._units_ahead / units_each) // (UNITS_AHEAD_OF_A_CPU if is_start else 1)
+        )
 
     def _set_limit(self, limit: int, *, is_last: bool = False) -> None:
         self._limit = limit

@@ -221,14 +221,21 @@ class DeviceWorker:
             if not is_fault_of_device(error):
                 raise  # else the first unit tries again
 
-    def do(self, unit: object) -> object:
-        """Runs the stage on a unit of work and returns the result, or `Postponed` (retry later) if the device fails."""
-        if isinstance(unit, Ended):
-            return unit
+    def do(self, units: Sequence[object]) -> list[object]:
+        """Runs the stage on a task's units of work; returns each result, or `Postponed` where the device fails.
+
+        A new process repeats the whole task. So only a process that has done an earlier task restarts within one.
+        """
+        if all(isinstance(unit, Ended) for unit in units):
+            return [*units]
         if self._is_spent:
             self._start_anew()
         if self._num_faults:
             time.sleep(min(2.0**self._num_faults, self.longest_wait_s))
+        may_restart = self._is_proven
+        return [unit if isinstance(unit, Ended) else self._result_of(unit, may_restart) for unit in units]
+
+    def _result_of(self, unit: object, may_restart: bool) -> object:
         try:
             self._load()
             (made,) = [Bundle([*self._stage(unit)])] if isinstance(unit, Bundle) else self._stage(unit)
@@ -236,7 +243,7 @@ class DeviceWorker:
             if not is_fault_of_device(error):
                 raise
             traceback.print_exc()  # into the worker's log
-            if self._is_proven:
+            if may_restart:
                 self._start_anew()
             return self._given_up(unit, error)
         self._num_faults, self._is_proven, self._is_spent = 0, True, False
@@ -295,7 +302,7 @@ class _NetworkWorker(DeviceWorker):
         units = pickle.loads(row["units"])  # noqa: S301
         num_computed = sum(not isinstance(unit, Ended) for unit in units)
         with self._relay.sending() as has_sent:
-            made = [self.do(unit) for unit in units]
+            made = self.do(units)
         add_seconds(made, WAITING, 0.0 if self._idle_since_s is None else began_s - self._idle_since_s)
         self._idle_since_s = time.monotonic()
         result = _row(made, row, has_reported=has_sent())

@@ -296,7 +296,7 @@ def cpus(count: float) -> TaskPlacement:
 
 class PlansMany(Stage[int, tuple[int]]):
     def work(self, unit: int) -> Iterator[tuple[int]]:
-        yield from ((10 * unit + number,) for number in range(10))
+        yield from ((5 * unit + number,) for number in range(5))
 
 
 @pytest.mark.slow
@@ -304,16 +304,20 @@ class PlansMany(Stage[int, tuple[int]]):
 def test_units_share_tasks_once_the_network_has_had_room_for_them(
     task_bytes: int, most: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name, value in {"TASKS_WATCHED": 2, "MIN_INPUTS_AHEAD": 1, "MIN_UNITS_AHEAD": 8}.items():
+    for name, value in {
+        "TASKS_WATCHED": 2,
+        "FIRST_RESULTS": 3,
+        "MIN_INPUTS_AHEAD": 1,
+        "MIN_UNITS_AHEAD": 8,
+    }.items():
         monkeypatch.setattr(feed, name, value)
     monkeypatch.setattr(Pool, "task_bytes", lambda _: task_bytes)
     pool = StagePlacement(num_cpus=0.25, num_actors=1)
     stages: Any = [(PlansMany(), cpus(0.25)), (NotesTask(), cpus(0.5)), (NotesTaskInPool(), pool)]
-    done = sorted(run_on_ray(stages, iter(range(6)), {}))
-    assert [number for number, _, _ in done] == [*range(60)]
-    for stage in (1, 2):
-        units_by_task = Counter(unit[stage] for unit in done)
-        assert (units_by_task[done[0][stage]], max(units_by_task.values())) == (1, most)
+    done = sorted(run_on_ray(stages, iter(range(8)), {}))
+    assert [number for number, _, _ in done] == [*range(40)]
+    units_by_task = Counter(task for _, task, _ in done)
+    assert (units_by_task[done[0][1]], max(units_by_task.values())) == (1, most)
 
 
 class Refuses(Stage[int, int]):

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -24,7 +25,7 @@ from gwm.engine.device_faults import is_fault_of_device
 from gwm.engine.executor import Executor
 from gwm.engine.stage import Stage
 from gwm.flow.estimate_flow import EstimateFlow
-from gwm.resume.units import Clip
+from gwm.resume.units import Clip, Postponed
 from tests.few_workers import words_of
 
 SCRIPT = """
@@ -168,3 +169,28 @@ def test_a_device_is_to_blame_for_its_errors_and_not_for_mistakes_in_the_code(
         monkeypatch.setattr(torch.cuda, "mem_get_info", lambda free=free: (free, 100))
         assert device_faults.is_too_large(torch.OutOfMemoryError("x")) == is_too_large
         assert not device_faults.is_too_large(MemoryError())
+
+
+class FailsOnTwo(Stage[int, int]):
+    def work(self, unit: int) -> Iterator[int]:
+        if unit == 2:
+            raise RuntimeError("CUDA error: an illegal memory access was encountered")
+        yield unit
+
+
+def test_a_unit_that_fails_in_a_shared_task_restarts_its_worker_only_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The new process repeats the task, and must get past that unit although it has done the one before."""
+    stand_ins = {"num_restarts": lambda: 0, "device_id": str, "device_name": str, "ray": mock.Mock()}
+    for name, value in stand_ins.items():
+        monkeypatch.setattr(workers, name, value)
+    workers.ray.kill.side_effect = SystemExit
+    old, new = (
+        workers.DeviceWorker(FailsOnTwo(), "cpu", 1, {"num_workers": 1, "shares_gpu": 0}, {}) for _ in "12"
+    )
+    assert old.do([0]) == [0]
+    with pytest.raises(SystemExit):
+        old.do([1, 2, 3])
+    first, second, third = new.do([1, 2, 3])
+    assert (first, type(second), third) == (1, Postponed, 3)
