@@ -20,6 +20,7 @@ def sent_by_value(cls: type[T]) -> type[T]:
 
 def _reduce(holder: object) -> Any:
     """Returns how to rebuild an object. A module stays shared if the program has called its `share_memory`."""
-    if isinstance(holder, nn.Module) and all(weight.is_shared() for weight in holder.parameters()):
+    weights: list[Any] = list(holder.parameters()) if isinstance(holder, nn.Module) else []
+    if weights and all(weight.is_shared() for weight in weights):
         return holder.__reduce_ex__(pickle.DEFAULT_PROTOCOL)
     return pickle.loads, (pickle.dumps(holder),)

@@ -89,12 +89,15 @@ def describe(config: object) -> dict[str, Any]:
 
 def _prepare(config: PrepareConfig) -> dict[str, Any]:
     """Returns the plan of `gwm prepare`, with a sampled estimate of its frames and the fraction that training reads."""
+    from gwm.flow.changed_files import mark_changed_inputs
     from gwm.flow.job import flow_job, with_sampling  # it imports torch
 
     videos = _Inputs(config)
     config = videos.config = with_sampling(config, videos)
     if videos.output is not None and _runs_here(config):
         flow_job(config, videos).check_output(videos.root)
+    if videos.output is not None:
+        mark_changed_inputs(videos.output, config, videos)
     found, some = _shards(videos), Spread[Source](VIDEOS_OPENED)
     videos.shares.say()
     num_bytes = num_videos = 0

@@ -13,6 +13,7 @@ from typing import get_args
 from gwm.common.errors import GwmError
 from gwm.config import PrepareConfig, SegmentConfig
 from gwm.formats.dataset import Dataset
+from gwm.formats.flow_folders import has_flow_folder
 from gwm.formats.input_index import Manifest
 from gwm.formats.manifest import input_key, name_hash, name_hashes
 from gwm.formats.record import DatasetRecord
@@ -25,7 +26,7 @@ from gwm.inputs.search import Search, input_root
 from gwm.inputs.sources import find_inputs, say_repeated_keys, unpacked
 from gwm.inputs.still_images import Found, StillImages, as_sequence, joined, sources_in
 from gwm.media.runs import WINDOW_CHUNKS
-from gwm.resume.comparison import was_video
+from gwm.resume.comparison import name_below, was_video
 from gwm.resume.misread_tiffs import MisreadTiffs
 from gwm.resume.missing import JobScope
 from gwm.resume.moves import follow_move
@@ -254,8 +255,11 @@ class JobInputs:
         return max(1, round(num_videos / len(archives)))
 
     def _was_video(self, folder: str, pictures: Sequence[str]) -> bool | None:
-        """Whether an earlier run read this folder of images as a video; None if the folder is new."""
-        return was_video(self.manifest(), self.root, folder, pictures)
+        """Whether a folder of images is a video, by an earlier run or by its flow files; None if neither tells."""
+        known = was_video(self.manifest(), self.root, folder, pictures)
+        if known is None and isinstance(self.config, PrepareConfig):
+            return has_flow_folder(self.config.estimate_flow, name_below(folder, self.root)) or None
+        return known
 
     def manifest(self) -> Manifest:
         """Returns the output's manifest (its index of finished inputs), loaded on the first call and then cached."""

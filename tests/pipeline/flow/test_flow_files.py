@@ -10,6 +10,7 @@ import numpy as np
 import pyarrow.parquet as pq
 import pytest
 
+from gwm.cli.dry_run import describe
 from gwm.cli.main import main
 from gwm.commands.prepare import prepare
 from gwm.common.errors import UnitError
@@ -175,6 +176,7 @@ def test_a_rerun_reads_the_clips_of_changed_files_again(
     assert run()[:2] == (0, 1)
 
     write_steady_flow(tmp_path, range(23), -2)  # the first clip's are only touched
+    assert describe(config)["inputs"]["left"] == 1
     *counts, said = run()
     assert (counts, "have changed" in said, "do not fit" in said) == ([2, 0], True, False)
     table = stages.table(config)
@@ -184,6 +186,7 @@ def test_a_rerun_reads_the_clips_of_changed_files_again(
     assert OURS.fullmatch(str(stamp.relative_to(config.output)))
     stamp.unlink()  # as in an output of an earlier version
     (files / "bear/00003.flo").unlink()
+    assert describe(config)["inputs"]["left"] == 0
     assert run()[:2] == (0, 0)
     assert stages.table(config).equals(table)
 
@@ -206,10 +209,7 @@ def test_an_export_of_some_frames_is_read_back_whole(make_video, tmp_path, capfd
     )
     assert main(["export", f"{tmp_path}/flow", f"{tmp_path}/files", "format=flo"]) == 0
     files = f"estimate_flow.files={tmp_path}/files/Flows_gap{{gap}}"
-    assert (
-        main(["prepare", f"{tmp_path}/files/JPEGImages", f"{tmp_path}/again", files, "frames=true", *common])
-        == 0
-    )
+    assert main(["prepare", f"{tmp_path}/files/JPEGImages", f"{tmp_path}/again", files, *common]) == 0
     assert "do not fit" not in capfd.readouterr().err
 
     def flows(name: str) -> list[dict]:
