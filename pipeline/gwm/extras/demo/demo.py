@@ -24,6 +24,7 @@ from gwm.extras.demo.networks import SEGMENTERS, VALUES, prepare_config, train_c
 from gwm.extras.demo.paper import paper_demo
 from gwm.extras.demo.paper_report import FLOW
 from gwm.extras.demo.report import RECORDING, demo_report, demo_summary, held_out_blocks, in_words
+from gwm.extras.demo.same_videos import refuse_other_videos
 from gwm.extras.demo.scenes import (
     NUM_FISH,
     NUM_SCENES,
@@ -81,6 +82,7 @@ def _default_demo(output: str, videos: str | None) -> dict[str, Any]:
     _check_folder(output, renders_scenes=videos is None)
     source = storage.absolute(videos) if videos else below("videos")
     preparing = prepare_config([f"videos={source}", f"output={below('flow')}"])
+    refuse_other_videos(preparing, below("model"), are_rendered=videos is None)
     training = train_config([f"flow={below('flow')}", f"output={below('model')}"])
     networks = {
         "optical flow": preparing.estimate_flow.estimator,

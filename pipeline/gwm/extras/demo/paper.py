@@ -26,7 +26,10 @@ from gwm.config import PrepareConfig, SegmentConfig, TrainConfig
 from gwm.extras.demo.networks import VALUES, Choice, paper_flow, paper_segmenter
 from gwm.extras.demo.paper_inputs import INPUTS, VIDEOS, render_inputs
 from gwm.extras.demo.paper_report import FLOW, MASKS, MODEL, write_results
+from gwm.extras.demo.same_videos import refuse_other_videos
+from gwm.extras.demo.sample import SAMPLE, write_sample
 from gwm.formats import layouts, ownership
+from gwm.formats.dataset import Dataset
 from gwm.io import storage
 from gwm.tracking.mlflow_run import EXPERIMENT_ID_VARIABLE
 
@@ -47,21 +50,25 @@ class Command:
     name: str
     paths: Mapping[str, str]
     """The input path and the output path, by their config keys."""
-    config: str
+    config: str | None = None
     options: Sequence[str] = ()
 
     def __str__(self) -> str:
         are_plain = not any("=" in path or path.startswith("-") for path in self.paths.values())
         paths = self.paths.values() if are_plain else self._path_options()
-        return shlex.join(["gwm", self.name, *paths, *self.options, "--config", self.config])
+        config = ["--config", self.config] if self.config else []
+        return shlex.join(["gwm", self.name, *paths, *self.options, *config])
+
+    def load(self) -> Any:
+        """Returns the command's config, as the command line would build it."""
+        _, config_class = JOBS[self.name]
+        return load_config(config_class, self.config, [*self._path_options(), *self.options])
 
     def run(self) -> dict[str, Any]:
         """Prints the command and runs it; returns its summary."""
         inform(f"$ {self}")
-        job, config_class = JOBS[self.name]
-        summary: dict[str, Any] = job(  # type: ignore[operator]
-            load_config(config_class, self.config, [*self._path_options(), *self.options])
-        )
+        job, _ = JOBS[self.name]
+        summary: dict[str, Any] = job(self.load())  # type: ignore[operator]
         return summary
 
     def _path_options(self) -> list[str]:
@@ -77,22 +84,29 @@ def paper_demo(output: str, videos: str | None) -> dict[str, Any]:
     _check_folder(output)
     flow = paper_flow(below(FLOW))
     segmenter = paper_segmenter(below(MODEL))
+    commands = _commands(output, videos, flow, segmenter)
+    preparing, training, segmenting = commands
+    refuse_other_videos(preparing.load(), below(MODEL), are_rendered=videos is None)
     if videos is None:
         render_inputs(storage.absolute(output))
-    commands = _commands(output, videos, flow, segmenter)
 
     store = Path(storage.absolute(below(STORE)))
     store.parent.mkdir(parents=True, exist_ok=True)
     tracking_uri = f"sqlite:///{store}"
     inform(f"$ export MLFLOW_TRACKING_URI={shlex.quote(tracking_uri)}")
     with _own_environment(tracking_uri), own_ray():
-        summaries = {command.name: command.run() for command in commands}
+        summaries = {"prepare": preparing.run(), "train": training.run()}
+        images = segmenting.paths["images"]
+        if images == below(SAMPLE):
+            write_sample(Dataset.read(below(FLOW), kind="flow"), images)
+        summaries["segment"] = segmenting.run()
 
     facts = {"optical flow": flow.description, "segmenter": segmenter.description, "gwm": version()}
     return write_results(
         storage.absolute(output),
-        videos and storage.absolute(videos),
+        storage.absolute(images),
         summaries,
+        are_rendered=videos is None,
         typed=[str(command) for command in commands],
         open_mlflow=shlex.join(["mlflow", "ui", "--backend-store-uri", tracking_uri]),
         facts=facts,
@@ -129,13 +143,26 @@ def _commands(output: str, videos: str | None, flow: Choice, segmenter: Choice) 
             config=segmenter.config or config_of("train"),
             options=[f"num_workers={num_workers}"],
         ),
-        Command(
-            name="segment",
-            paths={"images": videos or below(INPUTS), "output": below(MASKS)},
-            config=f"{PAPER_CONFIGS}/segment.yaml",
-            options=[f"model={below(MODEL)}"],
-        ),
+        _segment_command(output, videos),
     ]
+
+
+def _segment_command(output: str, videos: str | None) -> Command:
+    """Returns the command that segments all rendered inputs, or a sample of the user's videos.
+
+    Masks that an earlier version began are of all frames and without refinement, and go on so.
+    """
+    below = partial(storage.join, output)
+    begun = Dataset.found(below(MASKS))
+    options = [f"model={below(MODEL)}"]
+    if begun and begun.record.text("refine.method") == "none":
+        paths = {"images": videos or below(INPUTS), "output": below(MASKS)}
+        return Command(name="segment", paths=paths, config=f"{PAPER_CONFIGS}/segment.yaml", options=options)
+    options.append("write_segments=true")
+    if videos:
+        options.append("frames=false")
+    paths = {"images": below(SAMPLE if videos else INPUTS), "output": below(MASKS)}
+    return Command(name="segment", paths=paths, options=options)
 
 
 @contextmanager

@@ -9,12 +9,12 @@ from statistics import fmean
 from typing import Any
 
 from gwm.config import DecodeLimits
-from gwm.extras.demo.paper_inputs import INPUTS, truth_of, video_name
+from gwm.extras.demo.paper_inputs import truth_of, video_name
 from gwm.extras.demo.report import Summaries, total_units
+from gwm.extras.demo.sample import spread_frames
 from gwm.extras.evaluate.metrics import jaccard
 from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
-from gwm.formats.flow_record import has_flow_column
 from gwm.formats.masks import Inputs, MaskRow, mask_rows
 from gwm.formats.names import sequence_name
 from gwm.formats.rle import decode_mask
@@ -38,19 +38,22 @@ LEAD = (
 
 def write_results(
     output: str,
-    videos: str | None,
+    images: str,
     summaries: Summaries,
     *,
+    are_rendered: bool,
     typed: Sequence[str],
     open_mlflow: str,
     facts: Mapping[str, str],
     warning: str,
     began: float,
 ) -> dict[str, Any]:
-    """Writes report.html and summary.json; returns the summary. Only rendered inputs, without `videos`, have a J."""
+    """Writes report.html and summary.json; returns the summary. `images` were segmented, and have a J if rendered."""
     below = partial(storage.join, output)
     flow, masks = Dataset.read(below(FLOW), kind="flow"), Dataset.read(below(MASKS), kind="masks")
-    scores = {} if videos else _scores(masks, output)
+    scores = _scores(masks, output) if are_rendered else {}
+    inputs = Inputs(images, DecodeLimits())
+    pictures = _picture_blocks(flow, masks, inputs, output if are_rendered else None, scores)
     runs = Block(
         title="The three jobs",
         text=f"To see their runs in MLflow, type: {open_mlflow}",
@@ -61,9 +64,9 @@ def write_results(
     report = Report(
         title="Guess What Moves: objects learned from motion",
         lead=LEAD,
-        warning=warning,
+        warning=f"{warning} {_left_out_warning(summaries)}".strip(),
         headline=(f"{100 * scores['j_mean']:.1f}", "mean J of the videos, per cent") if scores else None,
-        blocks=[*_picture_blocks(flow, masks, output, videos, scores), runs],
+        blocks=[*pictures, runs],
         facts={**facts, "merging": ", ".join(_merging(summaries["segment"]["merging"]))},
         losses=read_losses(below(MODEL)),
         failures=quarantined_units(flow) + quarantined_units(masks),
@@ -130,20 +133,29 @@ def _rows(masks: Dataset) -> Iterator[MaskRow]:
 
 
 def _picture_blocks(
-    flow: Dataset, masks: Dataset, output: str, videos: str | None, scores: Mapping[str, Any]
+    flow: Dataset, masks: Dataset, inputs: Inputs, truth_folder: str | None, scores: Mapping[str, Any]
 ) -> Iterator[Block]:
-    """Yields the report's picture blocks: a few frames with their flow, regions and mask, then a few still images."""
-    inputs = Inputs(videos or storage.join(output, INPUTS), DecodeLimits())
-    wanted = _frames_with_flow(flow)
+    """Yields the report's picture blocks: a few frames with their flow, regions and mask, then a few still images.
+
+    `truth_folder` is the demo's output if the inputs are rendered, and else None.
+    """
+    sampled = spread_frames(flow)
+    origins = {frame.file_name: (frame.video, frame.frame_index) for frame in sampled}
+    shown = [sampled[position] for position in anchor_positions(len(sampled), NUM_FRAMES_SHOWN)]
+    wanted = {origins[frame.file_name] for frame in shown}
     frames, images = list[Sample](), list[Sample]()
     for row in _rows(masks):
-        name = row.source if videos else video_name(row)
-        is_shown_image = row.frame_index is None and len(images) < NUM_IMAGES_SHOWN
-        if row.error or not (is_shown_image or (name, row.frame_index) in wanted):
+        own_name = video_name(row) if truth_folder else row.source
+        name, frame_index = origins.get(row.source, (own_name, row.frame_index))
+        is_shown_image = frame_index is None and len(images) < NUM_IMAGES_SHOWN
+        if row.error or not (is_shown_image or (name, frame_index) in wanted):
             continue
-        truth = None if videos else truth_of(row, output)
         sample = replace(
-            mask_to_draw(row, inputs), name=name, masks={"merged mask": row.mask_rle}, truth_url=truth
+            mask_to_draw(row, inputs),
+            name=name,
+            frame_index=frame_index,
+            masks={"merged mask": row.mask_rle},
+            truth_url=truth_of(row, truth_folder) if truth_folder else None,
         )
         (images if is_shown_image else frames).append(sample)
     yield Block(
@@ -151,7 +163,7 @@ def _picture_blocks(
         text="The flow's colour is the direction of the motion. Each region has a colour of its own.",
         samples=draw_samples(frames, DecodeLimits(), flow.url),
     )
-    if images:
+    if images and truth_folder:
         yield Block(
             title="Images that training did not see",
             text=f"Their mean J is {100 * scores['j_new_images']:.1f} per cent." if scores else "",
@@ -159,13 +171,13 @@ def _picture_blocks(
         )
 
 
-def _frames_with_flow(flow: Dataset) -> set[tuple[str, int]]:
-    """Returns the video and the index of a few evenly spaced frames that have flow to their next one."""
-    has_flow = has_flow_column(1)
-    frames = sorted(
-        (entry.source, row["frame_index"])
-        for entry in flow.entries()
-        for row in flow.read_shard(entry.unit, ["frame_index", has_flow]).to_pylist()
-        if row[has_flow]
+def _left_out_warning(summaries: Summaries) -> str:
+    """Returns a warning if videos were added after the training began, or else an empty string."""
+    num_frames = summaries["prepare"]["dataset"]["num_rows"]
+    num_left_out = num_frames - summaries["train"]["frames"]
+    if num_left_out <= 0:
+        return ""
+    return (
+        f"{num_left_out:,} of the {num_frames:,} frames with flow were added after the training began. "
+        "To train on them too, give another --output."
     )
-    return {frames[position] for position in anchor_positions(len(frames), NUM_FRAMES_SHOWN)}

@@ -151,6 +151,10 @@ def test_demo_ends_in_a_report_and_a_rerun_does_nothing_again(
     assert again["j_mean"] == summary["j_mean"]
     assert again["units"]["skipped"] == 2 + 1 + 2
 
+    write_video(small_demo / "other.mp4", render_scene(9, num_frames=3).frames)
+    with pytest.raises(GwmError, match=r"trained on other videos.*another --output"):
+        demo(str(output), videos=str(small_demo / "other.mp4"))
+
 
 @pytest.mark.slow
 def test_demo_with_the_default_segmenter(

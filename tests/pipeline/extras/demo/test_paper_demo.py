@@ -9,11 +9,12 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import suppress
-from dataclasses import asdict
+from contextlib import nullcontext, suppress
+from dataclasses import asdict, replace
 from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 
 import mlflow
@@ -23,9 +24,12 @@ import torch
 import yaml
 
 from gwm.cli.command_line import read_command_line
+from gwm.commands.segment import segment
 from gwm.common.errors import DONE, INTERRUPTED, GwmError
-from gwm.extras.demo import demo, networks, paper, scenes
+from gwm.config import SegmentConfig
+from gwm.extras.demo import demo, networks, paper, sample, scenes
 from gwm.extras.demo.networks import paper_flow, paper_segmenter
+from gwm.formats.dataset import Dataset
 from gwm_model.flow import raft_weights
 from gwm_model.networks import weights
 from tests import few_workers
@@ -146,6 +150,10 @@ def test_one_core_gets_one_worker(cores: int, workers: int, monkeypatch: pytest.
     assert f"num_workers={workers}" in training.options
 
 
+def segment_on_few_workers(config: SegmentConfig) -> dict[str, Any]:
+    return segment(replace(config, placement=few_workers.SEGMENT))
+
+
 @pytest.fixture
 def small_configs(test_data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """One small video, few steps and few workers. Configs in the current folder take the place of gwm's own."""
@@ -161,12 +169,12 @@ def small_configs(test_data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPat
             "num_steps": 20,
             "batch_size": 2,
         },
-        "paper/cpu/segment.yaml": {"placement": asdict(few_workers.SEGMENT)},
     }
     monkeypatch.chdir(tmp_path)
     for name, values in changes.items():
         Path("conf", name).parent.mkdir(parents=True, exist_ok=True)
         Path("conf", name).write_text(yaml.safe_dump({"extends": str(CONFIGS / name), **values}))
+    monkeypatch.setitem(paper.JOBS, "segment", (segment_on_few_workers, SegmentConfig))
     monkeypatch.setenv("GWM_RAFT_WEIGHTS", raft)
     monkeypatch.setattr(scenes, "render_scene", partial(scenes.render_scene, height_px=60, width_px=108))
     monkeypatch.setattr(scenes, "NUM_SCENES", 1)
@@ -183,6 +191,7 @@ def test_the_chain_runs_on_ray_with_two_workers_and_merging(monkeypatch: pytest.
     assert (summary["optical_flow"], summary["num_workers"]) == ("raft_large", 2)
     assert (summary["merging"]["method"], summary["merging"]["regions"]) == ("normalised cut", 4)
     assert (summary["frames"], summary["units"]["quarantined"]) == (4, 0)
+    assert Dataset.read("gwm-demo/3-masks", kind="masks").record.text("refine.method") == "photo_decoder"
     assert [line.split()[2] for line in done.err.splitlines() if line.startswith("$ gwm")] == [
         *summary["engines"]
     ]
@@ -206,6 +215,50 @@ def test_the_chain_runs_on_ray_with_two_workers_and_merging(monkeypatch: pytest.
 
     again = answer("demo", "--paper").summary
     assert (again["units"]["done"], again["j_mean"]) == (0, summary["j_mean"])
+
+
+@pytest.fixture
+def own_videos(
+    small_configs: None, without_ray: None, dinov2_weights: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Two folders with a video of the same name, and a demo that takes seconds for them, in this process."""
+    Path("conf/paper/cpu").mkdir(parents=True)
+    Path("conf/paper/cpu/prepare.yaml").write_text("max_frames: 6\nestimate_flow: {estimator: dis}\n")
+    Path("conf/demo/train_paper.yaml").rename("conf/paper/cpu/train.yaml")
+    monkeypatch.setitem(sys.modules, "gwm.engine.ray_start", Mock(own_ray=nullcontext))
+    monkeypatch.setattr(paper, "_own_environment", nullcontext)
+    monkeypatch.setattr(paper, "TRAINING_WORKERS", 1)
+    monkeypatch.setattr(paper, "paper_flow", lambda _: networks.Choice(description="DIS"))
+    monkeypatch.setattr(sample, "NUM_SAMPLED", 5)
+    for seed, folder in enumerate(("first", "second")):
+        Path(folder).mkdir()
+        scenes.write_video(Path(folder, "a & b.mp4"), scenes.render_scene(seed, num_frames=30).frames)
+
+
+@pytest.mark.usefixtures("own_videos")
+def test_own_videos_are_sampled_and_other_videos_are_refused() -> None:
+    demo.demo("out", "first", paper=True)
+    assert sum(entry.num_rows for entry in Dataset.read("out/3-masks", kind="masks").entries()) == 5
+    report = Path("out/report.html").read_text()
+    assert report.count("<small>flow</small>") == report.count("<small>merged mask</small>") == 4
+    assert "a &amp; b.mp4, frame" in report
+
+    files = {path: path.stat().st_mtime_ns for path in Path("out").rglob("*")}
+    for others in ("second", None):
+        with pytest.raises(GwmError, match=r"trained on other videos.*another --output"):
+            demo.demo("out", others, paper=True)
+    assert {path: path.stat().st_mtime_ns for path in Path("out").rglob("*")} == files
+
+    Path("first").rename("moved")
+    assert demo.demo("out", "moved", paper=True)["units"]["done"] == 0
+
+
+def test_masks_that_began_without_refinement_go_on_so(tmp_path: Path) -> None:
+    Dataset.open(f"{tmp_path}/3-masks", kind="masks", values={"refine.method": "none"}, schema_version=1)
+    command = paper._commands(str(tmp_path), "videos", networks.FLOW_NETWORKS["dis"], networks.MASKFORMER)[2]
+    assert str(command) == (
+        f"gwm segment videos {tmp_path}/3-masks model={tmp_path}/2-model --config conf/paper/cpu/segment.yaml"
+    )
 
 
 @pytest.mark.slow
