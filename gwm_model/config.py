@@ -4,7 +4,11 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from importlib.util import find_spec
-from typing import Any, Literal, get_args
+from typing import Any, Literal, TypeVar, get_args
+
+from gwm_model.recipe import SMALLEST, Recipe
+
+T = TypeVar("T")
 
 Motion = Literal["constant", "affine", "quadratic"]
 Objective = Literal["expected", "composite"]
@@ -42,10 +46,16 @@ def require(holds: bool, sentence: str) -> None:
         raise ValueError(sentence)
 
 
-def at_least(smallest: float, **values: float | None) -> None:
-    """Raises ValueError for a value below `smallest`; values that are None are not checked."""
+def at_least(smallest: float, **values: float | Literal["auto"] | None) -> None:
+    """Raises ValueError for a value below `smallest`; None and `auto` are not checked."""
     for name, value in values.items():
-        require(value is None or value >= smallest, f"{name} must be at least {smallest:g}, not {value}")
+        if value is not None and value != "auto":
+            require(value >= smallest, f"{name} must be at least {smallest:g}, not {value}")
+
+
+def unless_auto(value: T | Literal["auto"], otherwise: T) -> T:
+    """Returns an option's value, or `otherwise` if that is `auto`."""
+    return otherwise if value == "auto" else value
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -112,15 +122,16 @@ class SegmenterConfig:
     """Width to which the network resizes its input."""
     backbone: BackboneConfig = BackboneConfig()
     """The feature extractor; unused by `unet`, which is trained from scratch."""
-    hidden_channels: int = 64
-    """Channels of the pixel decoder and of the queries, or of the U-Net's first level."""
+    hidden_channels: int | Literal["auto"] = 64
+    """Channels of the pixel decoder and of the queries, or of the U-Net's first level; auto grows with the videos."""
     decoder_layers: int = 6
     """Layers of the query decoder (paper: 6); with 0 the K queries are the same for every image."""
     image_skip: bool = True
     """The image is an extra input of the pixel decoder, at mask resolution (paper: no)."""
-    reduced_channels: int | None = None
+    reduced_channels: int | Literal["auto"] | None = None
     """MaskFormer reads only so many principal components of its frozen features, with a small pixel decoder that
-    ignores `image_skip`. Its regions are merged by the affinities of single patches (paper: none)."""
+    ignores `image_skip`. Its regions are merged by the affinities of single patches (paper: none). auto grows with
+    the videos."""
 
     def __post_init__(self) -> None:
         at_least(1, reduced_channels=self.reduced_channels)
@@ -143,6 +154,13 @@ class SegmenterConfig:
         )
         stands = self.architecture not in ("unet", "linear") or not self.photo_layer
         require(stands, "photo_layer=true needs architecture=maskformer or residual")
+
+    def head_channels(self, recipe: Recipe = SMALLEST) -> tuple[int | None, int]:
+        """Returns `reduced_channels` and `hidden_channels`, with a recipe's number for each that is `auto`."""
+        return (
+            unless_auto(self.reduced_channels, recipe.reduced_channels),
+            unless_auto(self.hidden_channels, recipe.hidden_channels),
+        )
 
     @property
     def uses_general_model(self) -> bool:
@@ -238,8 +256,10 @@ class ObjectiveConfig:
 class OptimizerConfig:
     """AdamW with linear warm-up and a decay."""
 
-    learning_rate: float = 1e-3
-    weight_decay: float = 0.01
+    learning_rate: float | Literal["auto"] = 1e-3
+    """auto suits a head with `reduced_channels`, and falls as that grows with the videos."""
+    weight_decay: float | Literal["auto"] = 0.01
+    """auto falls as the learning rate does."""
     warmup_steps: int = 100
     schedule: Literal["linear", "poly"] = "linear"
     """`linear` falls to zero over the last `decay_fraction` of the steps; `poly` from the start, with power 0.9."""
@@ -250,11 +270,19 @@ class OptimizerConfig:
     max_gradient_norm: float = 1.0
 
     def __post_init__(self) -> None:
-        require(self.learning_rate > 0, f"learning_rate must be positive, not {self.learning_rate}")
+        is_rate = self.learning_rate == "auto" or self.learning_rate > 0
+        require(is_rate, f"learning_rate must be positive, not {self.learning_rate}")
         require(0 <= self.decay_fraction <= 1, f"decay_fraction must lie in 0..1, not {self.decay_fraction}")
         at_least(0, weight_decay=self.weight_decay, warmup_steps=self.warmup_steps)
         at_least(1, poly_steps=self.poly_steps)
         require(self.max_gradient_norm > 0, "max_gradient_norm must be positive")
+
+    def rate_and_decay(self, recipe: Recipe = SMALLEST) -> tuple[float, float]:
+        """Returns `learning_rate` and `weight_decay`, with a recipe's number for each that is `auto`."""
+        return (
+            unless_auto(self.learning_rate, recipe.learning_rate),
+            unless_auto(self.weight_decay, recipe.weight_decay),
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -9,6 +9,21 @@ from torch import Tensor
 Batch = TypeVar("Batch", Tensor, range)
 T = TypeVar("T")
 
+MAX_PAIRS = 2**25
+"""The affinities of so many pairs of patches are held at once, which take 134 MB."""
+
+
+def in_bounded_batches(compute: Callable[..., Tensor], *batches: Tensor, pairs_per_image: int) -> Tensor:
+    """Applies `compute` to as many images at a time as have MAX_PAIRS, and at least one; joins its results.
+
+    An exported graph has no loop, and takes the whole batch.
+    """
+    if torch.compiler.is_exporting():
+        return compute(*batches)
+    num_images = max(1, MAX_PAIRS // max(1, pairs_per_image))
+    parts = zip(*(torch.split(batch, num_images) for batch in batches), strict=True)
+    return torch.cat([compute(*part) for part in parts])
+
 
 def in_halves(batch: Batch, compute: Callable[[Batch], T]) -> Iterator[T]:
     """Applies `compute` to a batch; where memory runs out, to its halves, down to single elements.

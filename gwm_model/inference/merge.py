@@ -12,6 +12,7 @@ from jaxtyping import Float, Int64
 from torch import Tensor
 
 from gwm_model.config import MergeMethod
+from gwm_model.memory import in_bounded_batches
 
 MIN_AFFINITY = 1e-6
 """The floor of two regions' affinity, as in the published code: a normalised cut needs positive weights."""
@@ -29,8 +30,8 @@ BORDER_PX = 2
 """Width of the strips along the image's four edges in which regions are compared."""
 BORDER_SHARE = 0.3
 """An edge counts as fully covered if the mean probability in its strip is above this."""
-BORDER_WEIGHT = 2.0
-"""What the border adds to a cut of patches. Values from 1 to 4 score alike on DAVIS's training videos."""
+AREA_WEIGHT = 0.5
+"""What the object's area takes off a cut of patches. Values up to 1 score alike on DAVIS's training videos."""
 NO_OBJECT_COST = 10.0
 """The cost of a side that is too small for an object. It exceeds any other, so such a side is the last choice."""
 TIE = 1e-9
@@ -96,24 +97,49 @@ def merge_by_patches(
     masks: Float[Tensor, "B K H W"],
     features: Float[Tensor, "B C h w"],
     video_ids: Int64[Tensor, " B"] | None = None,
+    usual_border: Float[Tensor, " K"] | None = None,
 ) -> Int64[Tensor, "B K"]:
-    """Assigns each region to side 0 or 1 as `merge_regions` does, but by the affinities of single patches.
+    """Marks the object's regions with 1, by the lowest normalised cut of the affinities of single patches.
 
-    A thin or mixed region then weighs no more than its patches. A bipartition also costs the smaller side's share of
-    the image border, because two parts of a background, such as sky and ground, may differ more than the object does.
+    A thin or mixed region then weighs no more than its patches. `usual_border` is each region's `border_share` in the
+    training frames, and the region with the most is always background. So an object may touch the border, or fill most
+    of the image. Without it, the image's upper border takes its place, which objects touch least.
+
+    Two terms decide where the cut hardly does. A region costs the object its usual share of the border, in case that
+    a background has several regions. Its area is a gain, because training has seen it move unlike the background.
     """
-    splits = bipartitions(masks.shape[1], masks.device)
     shares = _patch_shares(masks, features)
     videos = _video_indices(video_ids)
-    affinity = _video_means((shares @ _patch_affinity(features) @ shares.mT).double(), videos)
-    border = _video_means(_border_share(masks), videos)
+    affinity = _video_means(_summed_patch_affinity(shares, features).double(), videos)
     area = _video_means(shares.double().mean(2), videos)
+    if usual_border is None:
+        border = _video_means(_upper_border_share(masks), videos)
+    else:
+        border = usual_border.to(area).expand_as(area)
 
-    costs = normalized_cut(affinity, splits) + BORDER_WEIGHT * _smaller_side_sums(border, splits)
+    # In each bipartition, the object is the side without the background's region.
+    splits = bipartitions(masks.shape[1], masks.device)
+    background_side = splits.T[border.argmax(1)]
+    objects = (splits != background_side[:, :, None]).long()
+
+    region_costs = border - AREA_WEIGHT * area
+    costs = normalized_cut(affinity, splits) + (objects * region_costs[:, None]).sum(2)
     costs = costs.clamp_max(NO_OBJECT_COST)
     has_tiny_side = _smaller_side_sums(area, splits) < OBJECT_AREA
     costs = torch.where(has_tiny_side, costs + NO_OBJECT_COST, costs)
-    return _per_image(splits[_first_minimum(costs)], videos)
+    best = _first_minimum(costs)[:, None, None].expand(-1, 1, masks.shape[1])
+    return _per_image(objects.gather(1, best)[:, 0], videos)
+
+
+def _summed_patch_affinity(
+    shares: Float[Tensor, "B K P"], features: Float[Tensor, "B C h w"]
+) -> Float[Tensor, "B K K"]:
+    """Returns the affinity of any two regions, as the sum over all pairs of their patches."""
+
+    def summed(some_shares: Tensor, some_features: Tensor) -> Tensor:
+        return some_shares @ _patch_affinity(some_features) @ some_shares.mT
+
+    return in_bounded_batches(summed, shares, features, pairs_per_image=shares.shape[2] ** 2)
 
 
 def _patch_affinity(features: Float[Tensor, "B C h w"]) -> Float[Tensor, "B P P"]:
@@ -190,7 +216,7 @@ def merge_by_border(
     from the border, `labels` from `merge_regions` are returned.
     """
     videos = _video_indices(video_ids)
-    border = _video_means(_border_share(masks), videos)
+    border = _video_means(border_share(masks), videos)
     area = _video_means(masks.double().mean((2, 3)), videos)
     stays_away = (border < SPARSE * area) & (area > OBJECT_AREA)
     border_labels = _per_image(stays_away.long(), videos)
@@ -241,9 +267,15 @@ def _border_evidence(probability: Float[Tensor, "B H W"]) -> Float[Tensor, "B 3"
     return torch.stack([covered.sum(-1), means.sum(-1), probability.mean((1, 2))], dim=-1)
 
 
-def _border_share(masks: Float[Tensor, "B K H W"]) -> Float[Tensor, "B K"]:
+def border_share(masks: Float[Tensor, "B K H W"]) -> Float[Tensor, "B K"]:
     """Returns each region's mean probability along the image border, in float64."""
     return torch.cat([strip.flatten(2) for strip in _border_strips(masks)], dim=2).double().mean(2)
+
+
+def _upper_border_share(masks: Float[Tensor, "B K H W"]) -> Float[Tensor, "B K"]:
+    """Returns each region's mean probability along the top edge and the upper halves of both sides, in float64."""
+    top, _, left, right = _border_strips(masks[:, :, : (masks.shape[2] + 1) // 2])
+    return torch.cat([strip.flatten(2) for strip in (top, left, right)], dim=2).double().mean(2)
 
 
 def _border_strips(maps: Float[Tensor, "*B H W"]) -> tuple[Tensor, ...]:

@@ -86,6 +86,8 @@ class RegionPredictor(VideoPredictor):
         none, the cut of `merge_regions` decides.
         """
         labels = self.cut(masks, features, video_ids)
+        if self._cuts_patches:
+            return labels, torch.ones_like(labels[:, 0])
         if not self._knows_appearance:
             labels = merge_by_border(masks, labels, video_ids)
         return labels, choose_foreground(masks, labels, video_ids)
@@ -94,8 +96,10 @@ class RegionPredictor(VideoPredictor):
         self, masks: Float[Tensor, "B K h w"], features: Tensor, video_ids: Tensor | None = None
     ) -> Int64[Tensor, "B K"]:
         """Returns each region's side, 0 or 1, in the cut that suits this segmenter and the options of merging."""
-        if self.segmenter.reduction is not None and self.merge.allows_patches:
-            return merge_by_patches(masks, features, video_ids)
+        if self._cuts_patches:
+            usual_border = self.segmenter.usual_border
+            border = None if usual_border is None else masks.new_tensor(usual_border)
+            return merge_by_patches(masks, features, video_ids, border)
         return merge_regions(masks, features, video_ids, self.merge.method)
 
     def decide(self, masks: Float[Tensor, "B K h w"], features: Float[Tensor, "B C i j"]) -> VideoDecision:
@@ -131,6 +135,11 @@ class RegionPredictor(VideoPredictor):
     def merges_regions(self, *, still: bool) -> bool:
         """Returns whether the object must be chosen among the regions, as for MaskFormer and the U-Net."""
         return not self.segmenter.finds_objects(still=still)
+
+    @property
+    def _cuts_patches(self) -> bool:
+        """Whether regions are merged by `merge_by_patches`, whose side 1 is the object."""
+        return self.segmenter.reduction is not None and self.merge.allows_patches
 
     @property
     def _drops_stray_parts(self) -> bool:

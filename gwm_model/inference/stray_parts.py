@@ -19,12 +19,14 @@ patches are the object's, and L is the number of candidate splits.
 
 import math
 from dataclasses import dataclass
+from functools import partial
 
 import torch
 from jaxtyping import Bool, Float, Int64
 from torch import Tensor
 from torch.nn import functional as F
 
+from gwm_model.memory import in_bounded_batches
 from gwm_model.networks.appearance import Appearance, affinity_of, unit_patches
 
 MAX_PATCHES = 4096
@@ -84,7 +86,11 @@ def drop_known_stray_parts(
 
     def likeness_to(examples: Float[Tensor, "N C"]) -> Float[Tensor, "B P"]:
         all_examples = torch.ones(1, len(examples), dtype=torch.bool, device=examples.device)
-        return _nearest_affinity(affinity_of(patches, examples), all_examples)
+        return in_bounded_batches(
+            lambda some: _nearest_affinity(affinity_of(some, examples), all_examples),
+            patches,
+            pairs_per_image=patches.shape[1] * len(examples),
+        )
 
     return _suppressed(masks, features, likeness_to(parts.object_patches), likeness_to(parts.stray_patches))
 
@@ -93,6 +99,18 @@ def drop_stray_parts(
     masks: Float[Tensor, "B H W"], features: Float[Tensor, "B C h w"], appearance: Appearance
 ) -> Float[Tensor, "B H W"]:
     """Returns each image's object probability, lowered on parts that look like background, such as a bow wave."""
+    num_patches = features.shape[2] * features.shape[3]
+    return in_bounded_batches(
+        partial(_without_stray_parts, appearance=appearance),
+        masks,
+        features,
+        pairs_per_image=num_patches * min(num_patches, MAX_PATCHES),
+    )
+
+
+def _without_stray_parts(
+    masks: Float[Tensor, "B H W"], features: Float[Tensor, "B C h w"], appearance: Appearance
+) -> Float[Tensor, "B H W"]:
     patches = unit_patches(appearance(features))
     sample, border = _sample_patches(patches.shape[1], features)
     sampled_patches = patches[:, sample]

@@ -157,12 +157,13 @@ def make_optimizer(module: nn.Module, config: OptimizerConfig) -> torch.optim.Ad
             decayed.append(parameter)
         else:
             undecayed.append(parameter)
+    learning_rate, weight_decay = config.rate_and_decay()
     groups = [
-        {"params": decayed, "weight_decay": config.weight_decay},
+        {"params": decayed, "weight_decay": weight_decay},
         {"params": undecayed, "weight_decay": 0.0},
     ]
     is_on_gpu = next(module.parameters()).is_cuda
-    return make_adamw(groups, config.learning_rate, fused=is_on_gpu)
+    return make_adamw(groups, learning_rate, fused=is_on_gpu)
 
 
 def learning_rate_at(step: int, num_steps: int, config: OptimizerConfig) -> float:
@@ -171,10 +172,11 @@ def learning_rate_at(step: int, num_steps: int, config: OptimizerConfig) -> floa
     `poly` is detectron2's WarmupPolyLR as the paper's code sets it: warm-up from 1e-6 of the rate, times a falling
     power of the steps left to `poly_steps`.
     """
+    learning_rate, _ = config.rate_and_decay()
     warmup_steps = max(1, config.warmup_steps)
     if config.schedule == "poly":
         return polynomial_schedule(
-            config.learning_rate,
+            learning_rate,
             step,
             config.poly_steps,
             warmup_steps=warmup_steps,
@@ -182,9 +184,7 @@ def learning_rate_at(step: int, num_steps: int, config: OptimizerConfig) -> floa
             power=POLY_POWER,
         )
     decay_steps = max(1.0, config.decay_fraction * num_steps)
-    return linear_schedule(
-        config.learning_rate, step, num_steps, warmup_steps=warmup_steps, decay_steps=decay_steps
-    )
+    return linear_schedule(learning_rate, step, num_steps, warmup_steps=warmup_steps, decay_steps=decay_steps)
 
 
 def backpropagate(module: nn.Module, batch: TrainBatch, precision: Precision) -> Float[Tensor, ""]:

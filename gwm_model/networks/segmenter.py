@@ -6,9 +6,10 @@ the configuration. Nothing is pickled, so that no file can run code.
 
 import copy
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
+from typing import Any
 
 import torch
 from jaxtyping import Float, Shaped
@@ -51,7 +52,8 @@ class Segmenter(nn.Module):
 
     def __init__(self, config: SegmenterConfig):
         super().__init__()
-        self.config = config
+        reduced, hidden = config.head_channels()
+        self.config = config = replace(config, reduced_channels=reduced, hidden_channels=hidden)
         self.backbone: Backbone | None = None
         self.head: UNet | MaskFormerHead | ReducedMaskFormerHead | LinearProbe | ResidualHead
         self.photo_layer: LinearProbe | None = None
@@ -66,8 +68,10 @@ class Segmenter(nn.Module):
         """The names of the images to which the model was fitted as examples, by a checksum of each."""
         self.supervision: Supervision | None = None
         """The record of the example masks that the model has seen, if any."""
+        self.usual_border: tuple[float, ...] | None = None
+        """With `reduced_channels`: each region's share of the training frames' border, which tells the background."""
         if config.architecture == "unet":
-            self.head = UNet(config.num_masks, config.hidden_channels)
+            self.head = UNet(config.num_masks, hidden)
             return
         self.backbone = load_backbone(config.backbone)
         prior = general_probe(self.backbone) if config.uses_general_model else None
@@ -78,20 +82,20 @@ class Segmenter(nn.Module):
             self.head = LinearProbe(sum(self.backbone.channels))
         elif config.architecture == "residual":
             prior = prior or LinearProbe(sum(self.backbone.channels))  # a saved model's weights follow
-            self.head = ResidualHead(self.backbone.channels, config.hidden_channels, prior)
-        elif config.reduced_channels:
+            self.head = ResidualHead(self.backbone.channels, hidden, prior)
+        elif reduced:
             self.head = ReducedMaskFormerHead(
                 self.backbone.channels,
-                reduced=config.reduced_channels,
-                hidden=config.hidden_channels,
+                reduced=reduced,
+                hidden=hidden,
                 num_masks=config.num_masks,
                 num_layers=config.decoder_layers,
             )
-            self.appearance = Appearance(config.reduced_channels)
+            self.appearance = Appearance(reduced)
         else:
             self.head = MaskFormerHead(
                 self.backbone.channels,
-                hidden=config.hidden_channels,
+                hidden=hidden,
                 num_masks=config.num_masks,
                 num_layers=config.decoder_layers,
                 image_skip=config.image_skip,
@@ -326,6 +330,8 @@ def save_segmenter(segmenter: Segmenter, folder: Path | str) -> None:
         description["class_id"] = segmenter.class_id
     if segmenter.example_images:
         description["example_images"] = segmenter.example_images
+    if segmenter.usual_border is not None:
+        description["usual_border"] = segmenter.usual_border
     (folder / CONFIG_FILE).write_text(json.dumps(description, indent=2, sort_keys=True) + "\n")
 
 
@@ -341,6 +347,7 @@ def read_segmenter_config(folder: Path | str) -> SegmenterConfig:
         Supervision.of(description)
         HeadSettings.from_description(description)
         dict(description.get("example_images", {}))
+        _usual_border(description)
         backbone = dict(values.pop("backbone"))
         backbone["blocks"] = tuple(backbone["blocks"])
         return SegmenterConfig(**values, backbone=BackboneConfig(**backbone))
@@ -348,6 +355,18 @@ def read_segmenter_config(folder: Path | str) -> SegmenterConfig:
         raise ValueError(
             f"{path} does not describe a segmenter of format {FORMAT_VERSION}: {type(error).__name__} {error}."
         ) from error
+
+
+def _usual_border(description: Mapping[str, Any]) -> tuple[float, ...] | None:
+    """Parses `usual_border` from segmenter.json, which older models lack. Raises TypeError or ValueError if damaged."""
+    if description.get("usual_border") is None:
+        return None
+    shares = tuple(map(float, description["usual_border"]))
+    is_complete = len(shares) == description["segmenter"]["num_masks"]
+    require(
+        is_complete and all(0 <= share <= 1 for share in shares), "usual_border needs a share for each region"
+    )
+    return shares
 
 
 def fetch_segmenter(name: str, revision: str | None = None) -> Path:
@@ -399,6 +418,7 @@ def load_segmenter(path: Path | str, device: torch.device | str = "cpu") -> Segm
     segmenter.class_name = description.get("class_name")
     segmenter.class_id = description.get("class_id")
     segmenter.example_images = dict(description.get("example_images", {}))
+    segmenter.usual_border = _usual_border(description)
     if segmenter.instance_head is not None:
         segmenter.instance_head.settings = HeadSettings.from_description(description)
     return segmenter.to(device).eval()
@@ -416,6 +436,7 @@ def reconfigured(segmenter: Segmenter, config: SegmenterConfig) -> Segmenter:
     other.class_name = segmenter.class_name
     other.class_id = segmenter.class_id
     other.example_images = segmenter.example_images
+    other.usual_border = segmenter.usual_border
     if other.instance_head is not None:
         other.instance_head.settings = segmenter.head_settings
     return other.eval()

@@ -60,6 +60,7 @@ CPU_CONFIGS = {
         "optimizer.weight_decay=0.01",
         "segmenter.height_px=128",
         "segmenter.width_px=224",
+        "num_steps=600",
     ],
     "evaluate": ["anchor_frames=4"],
     "evaluate_crf": ["anchor_frames=4", "refine.method=crf"],

@@ -4,6 +4,7 @@ import json
 import os
 import re
 import shutil
+from dataclasses import astuple
 from pathlib import Path
 
 import pytest
@@ -15,12 +16,17 @@ from gwm.common.load_config import load_config
 from gwm.common.torch_setup import keeping_torch_settings
 from gwm.config import TrainConfig
 from gwm.extras.demo.scenes import render_scene, write_davis_layout
+from gwm.formats.flow_reader import open_flow_dataset
 from gwm.tracking.mlflow_logger import MlflowLogger
-from gwm_model.config import WEIGHTS_FILE
+from gwm.training.batches import BatchLoader
+from gwm.training.recipe import with_recipe
+from gwm_model import load_object_finder, recipe
+from gwm_model.config import CONFIG_FILE, WEIGHTS_FILE
 from gwm_model.download import PAPER_BACKBONES
 from gwm_model.learning.training import SegmenterLoss, TrainBatch, make_optimizer, train_step
 from gwm_model.networks.dinov2 import DinoV2
-from gwm_model.networks.segmenter import build_segmenter
+from gwm_model.networks.segmenter import build_segmenter, load_segmenter
+from gwm_model.recipe import recipe_for
 
 PROJECT = Path(__file__).parents[2]
 PAPER = PROJECT / "conf" / "paper"
@@ -75,6 +81,84 @@ def small_model(rendered_flow: str, dinov2_weights: str, tmp_path_factory: pytes
 def test_the_loss_falls_between_one_and_zero(small_model: Path) -> None:
     losses = [values["loss"] for values in json.loads((small_model / "metrics.json").read_text())]
     assert 1 > losses[0] > losses[-1] > 0
+
+
+def test_the_model_knows_its_background_and_one_of_an_earlier_version_does_without(
+    small_model: Path, tmp_path: Path
+) -> None:
+    segmenter = load_segmenter(small_model)
+    assert sum(segmenter.usual_border) == pytest.approx(1, abs=1e-3)
+    masks = torch.eye(4).repeat_interleave(2, 1).view(1, 4, 8, 1).expand(-1, -1, -1, 8)  # four stripes
+    features = torch.eye(128)[:8].T.reshape(1, 128, 8, 1).expand(-1, -1, -1, 8)
+    segmenter.usual_border = (0, 0, 0, 1)
+    segmenter.save_pretrained(tmp_path)
+    labels, object_is = load_object_finder(tmp_path).sides(masks, features)
+    assert labels[0, 3] != object_is
+
+    description = json.loads((tmp_path / CONFIG_FILE).read_text())
+    del description["usual_border"]
+    (tmp_path / CONFIG_FILE).write_text(json.dumps(description))
+    labels, object_is = load_object_finder(tmp_path).sides(masks, features)
+    assert labels[0, 0] != object_is  # the uppermost
+
+    (tmp_path / CONFIG_FILE).write_text(json.dumps(description | {"usual_border": [1]}))
+    with pytest.raises(ValueError, match="usual_border needs a share for each region"):
+        load_segmenter(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("num_videos", "num_frames", "expected"),
+    [
+        (20, 160, (128, 32, 0.01, 1.5, 600)),
+        (8, 100_000, (128, 32, 0.01, 1.5, 600)),
+        (200, 640, (256, 128, 0.0025, 0.375, 2400)),
+        (50_000, 160_000, (360, 256, 0.00125, 0.188, 20_000)),
+    ],
+)
+def test_the_recipe_grows_with_the_frames_of_different_videos(
+    num_videos: int, num_frames: int, expected: tuple[float, ...]
+) -> None:
+    assert astuple(recipe_for(num_videos, num_frames)) == expected
+
+
+def test_a_training_takes_the_recipe_of_its_flow_but_for_stated_values(
+    rendered_flow: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(recipe, "SMALLEST_FRAMES", 5)  # the flow has 20 frames of two videos
+
+    def settled(*words: str) -> tuple[object, ...]:
+        config = load_config(TrainConfig, str(PAPER / "cpu/train.yaml"), ["flow=f", "output=o", *words])
+        config = with_recipe(config, open_flow_dataset(rendered_flow), None)
+        return *config.segmenter.head_channels(), *config.optimizer.rate_and_decay(), config.num_steps
+
+    assert settled() == (256, 128, 0.0025, 0.375, 2400)
+    assert settled("batch_size=16")[-1] == 1200
+    stated = "segmenter.hidden_channels=64", "optimizer.weight_decay=0", "num_steps=7"
+    assert settled(*stated) == (256, 64, 0.0025, 0, 7)
+
+
+@pytest.mark.usefixtures("dinov2_weights")
+def test_a_training_of_the_former_config_resumes_and_stays_finished_with_its_own_values(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Commit 557ec1a1 left it at step 580 of 600, with a fixed recipe and an input size unlike the frames' shape."""
+    monkeypatch.setattr(recipe, "SMALLEST_FRAMES", 4)  # a new output would get a larger head
+    shutil.copytree(PROJECT / "tests/released-557ec1a1/paper-half", tmp_path, dirs_exist_ok=True)
+    flow = PROJECT / "tests/released-5e56342/flow"
+    small = "segmenter.height_px=84", "segmenter.width_px=56", "segmenter.backbone.blocks=[0]"
+    sizes = set()
+    choose = BatchLoader._choose_input_size
+    monkeypatch.setattr(
+        BatchLoader, "_choose_input_size", lambda self: sizes.add(choose(self)) or choose(self)
+    )
+    for status in ("done", "skipped"):
+        run("train", str(flow), str(tmp_path), *small, "precision=float32")
+        printed = capsys.readouterr()
+        summary = json.loads(printed.out.splitlines()[-1])
+        assert (summary["units"][status], summary["steps"]) == (1, 600)
+        assert ("resumes from step 580" in printed.err) == (status == "done")
+    assert load_segmenter(tmp_path).config.head_channels() == (128, 32)
+    assert sizes == {(84, 56)}
 
 
 def test_a_resumed_training_with_a_small_cache_says_so_and_gives_the_same_model(

@@ -11,8 +11,9 @@ segmenter:
   backbone:
     features: keys
     blocks: [5, 7, 9, 11]
-  reduced_channels: 128
-  hidden_channels: 32
+  # Each auto follows the amount of video, and so do the steps.
+  reduced_channels: auto
+  hidden_channels: auto
   decoder_layers: 1
 objective:
   motion: quadratic
@@ -25,12 +26,10 @@ objective:
   # Averaging would blur the flow's edges further.
   flow_resize: centre
 optimizer:
-  learning_rate: 1e-2
-  # So few frames need a strong decay, or the head learns the flow's mistakes.
-  weight_decay: 1.5
+  learning_rate: auto
+  weight_decay: auto
   warmup_steps: 30
   decay_fraction: 1
-num_steps: 600
 batch_size: 8
 int8_features: true
 instance_steps: 0

@@ -81,7 +81,8 @@ def _checked(cls: Any, values: Mapping[str, Any]) -> Any:
     except ValidationError as found:
         error = found.errors()[0]
     # Raised out here: --debug would show pydantic's error as well, and with it values that may hold secrets.
-    key = ".".join(map(str, error["loc"])).removesuffix(".int")  # pydantic names the first type of a union
+    key = ".".join(map(str, error["loc"]))
+    key = re.sub(r"\.(int|float)$", "", key)  # pydantic names the first type of a union
     if error["type"] == "value_error":
         raise GwmError(f"Impossible value{key and f' in {key}'}: {error['ctx']['error']}.")
     raise GwmError(f"Wrong value for '{key}': {error['msg']}.")

@@ -46,6 +46,10 @@ class OutputSettings:
     even_sampling_px: int = 0
     """Videos whose frames together have at most so many pixels are sampled evenly all the same."""
 
+    # Training
+    follows_frame_shape: bool = True
+    """Whether MaskFormer and the U-Net train in the frames' aspect ratio. Stored labels depend on it."""
+
     # Masks
     allows_int8: bool = True
     """Whether `precision=auto` may choose int8."""
@@ -81,7 +85,7 @@ def keys_of_new_output(kind: Kind) -> dict[str, bool]:
     of_all = ("samples", "layouts", "recordings", "tiff_axes", "tiff_assumptions")
     of_videos = ("frames_as_shown", "times_as_shown")
     of_kind = {
-        "model": (*TRAINING_KEYS, DISTILLATION_KEY),
+        "model": (*TRAINING_KEYS, DISTILLATION_KEY, "frame_shape"),
         "flow": (*of_videos, "keyframes"),
         "masks": (*of_videos, "auto_int8", "keys", "times", "object_scores", "few_shapes"),
     }
@@ -106,6 +110,7 @@ def settings_of(record: Mapping[str, Any]) -> OutputSettings:
         groups_recordings=has("recordings"),
         samples_keyframes=has("keyframes"),
         even_sampling_px=int(record["config"].get("even_sampling_px", 0)),
+        follows_frame_shape=has("frame_shape") or record["kind"] != "model",
         allows_int8=has_if_masks("auto_int8"),
         prepares_stills_as_frames=not has_if_masks("few_shapes"),
         writes_keys=has_if_masks("keys"),

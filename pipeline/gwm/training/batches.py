@@ -85,8 +85,13 @@ class BatchLoader:
         config: TrainConfig,
         *,
         stores_labels: bool = False,
+        follows_frame_shape: bool = True,
     ):
-        """Sets up frame reading; with `stores_labels`, pseudo-labels are also cached in the training's output."""
+        """Sets up frame reading; with `stores_labels`, pseudo-labels are also cached in the training's output.
+
+        `follows_frame_shape` is the output's setting of that name.
+        """
+        self.follows_frame_shape = follows_frame_shape
         self.config = config
         self.flow = flow
         self.reader = FrameReader(flow)
@@ -112,8 +117,9 @@ class BatchLoader:
         """Each video's loss weight for each validation probe; see `VideoSplit.probe_weights`."""
 
     def _choose_input_size(self) -> tuple[int, int]:
-        """Returns the input size. For the default head it has the frames' median aspect ratio, as in inference."""
-        if self.segmenter.residual_head is None:
+        """Returns the input size, in the frames' median aspect ratio as in inference. The paper's code has one size."""
+        has_fixed_size = self.config.objective.is_published or not self.follows_frame_shape
+        if has_fixed_size and self.segmenter.residual_head is None:
             return self.segmenter.input_size()
         sizes = []
         for frame_id in anchor_positions(self.flow.num_frames, SHAPES_COMPARED):

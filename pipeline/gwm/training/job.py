@@ -38,6 +38,7 @@ from gwm.training.label_job import compute_labels
 from gwm.training.log import Listener, TrainingLog
 from gwm.training.loop import TrainJob, published_state, train_worker
 from gwm.training.ranks import Ranks
+from gwm.training.recipe import with_recipe
 from gwm.training.split import VideoSplit, split_videos, with_recordings
 from gwm.training.steps import set_up_training
 from gwm_model.config import CONFIG_FILE, BackboneConfig
@@ -85,6 +86,7 @@ def begin_training(config: TrainConfig, *, adds_probe: bool = True) -> TrainingP
     flow = open_training_flow(config.flow)
     existing = read_record(config.output)
     begun_flow = flow_as_begun(storage.absolute(config.output), flow) if existing else None
+    config = with_recipe(config, begun_flow or flow, existing)
     start = start_of(config, existing, begun_flow or flow)
     is_finished = start == "finished"
     workload = Workload(training_workers=config.num_workers)
@@ -149,6 +151,8 @@ def planned_training(config: TrainConfig) -> tuple[FlowDataset, int]:
     existing = read_record(config.output)
     if existing is not None:
         flow = flow_as_begun(storage.absolute(config.output), flow) or flow
+    config = with_recipe(config, flow, existing)
+    if existing is not None:
         initial_model = config.initial_model
         if initial_model is None or is_builtin(initial_model) or _opens_without_download(initial_model):
             job = training_job(config, existing, has_network=False)
@@ -363,4 +367,5 @@ def _work_for_ranks(training: TrainingPlan, log: TrainingLog, *, is_main: bool) 
         split=video_split(training) if is_main else None,
         trains_instances=trains_instances,
         sam=load_sam_for_labels(job.config) if trains_instances else None,
+        follows_frame_shape=job.output.record.settings.follows_frame_shape,
     )

@@ -28,7 +28,7 @@ from gwm.training.held_out import HeldOutVideos
 from gwm.training.initial import initial_segmenter
 from gwm.training.instances import InstanceTraining
 from gwm.training.ranks import Ranks
-from gwm.training.reduction import fit_reduction
+from gwm.training.reduction import fit_background, fit_reduction
 from gwm.training.sample_cache import SampleCache, nameless_file
 from gwm.training.split import VideoSplit
 from gwm.training.steps import StepLoop, Trained, WorkerJob, is_due, mean_of_good
@@ -79,6 +79,8 @@ class TrainJob(WorkerJob):
     """Whether an instance head is trained after the segmenter."""
     sam: Sam | None = None
     """That head's teacher, if it may be needed. The driver loads it, so that no worker downloads weights."""
+    follows_frame_shape: bool = True
+    """The output's setting of that name."""
 
     def training_flow(self) -> FlowDataset:
         """Returns the flow without any videos that are held out."""
@@ -144,7 +146,14 @@ class Rank(StepLoop):
         cache_file = ranks.cache_file(nameless_file(config.cache.directory))
         cache = SampleCache(cache_file, config.cache.max_bytes)
         self.has_checked_cache = False
-        self.loader = BatchLoader(job.training_flow(), self.segmenter, cache, config, stores_labels=True)
+        self.loader = BatchLoader(
+            job.training_flow(),
+            self.segmenter,
+            cache,
+            config,
+            stores_labels=True,
+            follows_frame_shape=job.follows_frame_shape,
+        )
         self.loader.probe_weights = job.split.probe_weights if job.split else None
 
         self.validation = Validation(self.loader)
@@ -205,10 +214,11 @@ class Rank(StepLoop):
         self.save_if_due(training)
 
     def finish(self) -> None:
-        """On rank 0, writes the validation results, and then the model."""
+        """On rank 0, finds the background's region, and writes the validation results and then the model."""
         if self.share.rank != 0:
             return
         config = self.config
+        fit_background(self.loader)
         write_validation(config.output, self.validation.run())
         if self.held_out:
             comparison = self.held_out.compare()

@@ -1,4 +1,4 @@
-"""Fits the principal components of a head with `reduced_channels`, before the first step of its training."""
+"""Fits what a head with `reduced_channels` learns without gradients: its principal components, and its background."""
 
 from collections.abc import Callable
 
@@ -8,12 +8,14 @@ from gwm.training.batches import BatchLoader, Share
 from gwm.training.log import Event
 from gwm.training.ranks import summed
 from gwm.training.sample_cache import CachedFrame
+from gwm.training.validation import BATCH_FRAMES, evaluation_mode, regions_of
 from gwm_model.cores import MOST_AT_ONCE, in_lists, one_thread_each
 from gwm_model.images import anchor_positions
+from gwm_model.inference.merge import border_share
 from gwm_model.networks.reduced_head import feature_moments
 
 NUM_FRAMES = 64
-"""The components are fitted to so many evenly spaced frames, whose whole features stay in memory until then."""
+"""Both are fitted to so many evenly spaced frames, whose whole features stay in memory until they are reduced."""
 
 
 def fit_reduction(loader: BatchLoader, share: Share, tell: Callable[[Event], None]) -> None:
@@ -39,3 +41,17 @@ def fit_reduction(loader: BatchLoader, share: Share, tell: Callable[[Event], Non
         reduced = dict(zip(rank_ids, on_cores(loader.reduced, samples), strict=True))
     for frame_id in rank_ids:
         loader.cache.get(frame_id, make=reduced.__getitem__)  # which caches it
+
+
+@torch.no_grad()
+def fit_background(loader: BatchLoader) -> None:
+    """Records in a trained segmenter with a reduction how much of the frames' border each region usually holds."""
+    segmenter = loader.segmenter
+    if segmenter.reduction is None:
+        return
+    shares = []
+    with evaluation_mode(segmenter):
+        for ids in in_lists(anchor_positions(loader.flow.num_frames, NUM_FRAMES), BATCH_FRAMES):
+            regions, _ = regions_of(segmenter, loader.batch(ids).to(loader.device))
+            shares.append(border_share(regions))
+    segmenter.usual_border = tuple(round(share, 4) for share in torch.cat(shares).mean(0).tolist())

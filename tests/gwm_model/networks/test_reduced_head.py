@@ -1,13 +1,19 @@
 """The reduced head's principal components, its loss for each frame, and the cut that merges its regions."""
 
+from unittest.mock import Mock
+
 import pytest
 import torch
 from sklearn.decomposition import PCA
 from torch.nn import functional as F
 
+from gwm_model import memory
 from gwm_model.config import ObjectiveConfig
+from gwm_model.inference import merge, stray_parts
 from gwm_model.inference.merge import merge_by_patches, merge_regions
+from gwm_model.inference.stray_parts import StrayParts, drop_known_stray_parts, drop_stray_parts
 from gwm_model.learning.objective import motion_loss, training_loss
+from gwm_model.networks.appearance import Appearance
 from gwm_model.networks.reduced_head import FeatureReduction, feature_moments
 
 
@@ -55,4 +61,45 @@ def test_an_objects_parts_are_cut_from_sky_and_ground_though_those_differ_more()
     features = looks[regions].permute(2, 0, 1)[None]
     masks = F.one_hot(regions, 5).permute(2, 0, 1)[None].float()  # the last region is empty
     assert merge_regions(masks, features).tolist() == [[0, 1, 1, 1, 0]]
-    assert merge_by_patches(masks, features).tolist() == [[0, 0, 1, 1, 0]]
+    usual_border = torch.tensor([0.45, 0.55, 0, 0, 0])
+    assert merge_by_patches(masks, features, usual_border=usual_border)[0, :4].tolist() == [0, 0, 1, 1]
+
+
+def close_up(*, coat_top: int) -> tuple[torch.Tensor, torch.Tensor]:
+    """A hat (region 0), and a coat (1) that fills the image from this row down, before a wall (2); 3 is empty."""
+    regions = torch.full((20, 20), 2)
+    regions[2:coat_top, 7:13] = 0
+    regions[coat_top:] = 1
+    looks = torch.tensor([[0, 1, 0.6], [0, 1, -0.6], [1, 0, 0]])
+    return F.one_hot(regions, 4).permute(2, 0, 1)[None].float(), looks[regions].permute(2, 0, 1)[None]
+
+
+@pytest.mark.parametrize(("coat_top", "usual_border"), [(9, None), (4, torch.tensor([0, 0.1, 0.9, 0]))])
+def test_a_person_who_holds_most_of_the_border_keeps_hat_and_coat(
+    coat_top: int, usual_border: torch.Tensor | None
+) -> None:
+    masks, features = close_up(coat_top=coat_top)
+    assert merge_by_patches(masks, features, usual_border=usual_border)[0, :3].tolist() == [1, 1, 0]
+
+
+def test_merging_a_large_batch_holds_few_affinities_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    torch.manual_seed(0)
+    masks, features = torch.randn(7, 4, 8, 10).mul(4).softmax(1), torch.randn(7, 6, 4, 5)
+    appearance = Appearance.of(features)
+    parts = StrayParts(*F.normalize(torch.randn(2, 20, appearance(features).shape[1]), dim=2), appearance)
+
+    def merged() -> list[torch.Tensor]:
+        return [
+            merge_by_patches(masks, features),
+            drop_stray_parts(masks[:, :2].sum(1), features, appearance),
+            drop_known_stray_parts(masks[:, 0], features, parts),
+        ]
+
+    expected = merged()
+    monkeypatch.setattr(memory, "MAX_PAIRS", 2 * 20 * 20)
+    spies = {"_patch_affinity": merge, "affinity_of": stray_parts}
+    for name, module in spies.items():
+        monkeypatch.setattr(module, name, Mock(wraps=getattr(module, name)))
+    torch.testing.assert_close(merged(), expected)
+    for name, module in spies.items():
+        assert max(len(call.args[0]) for call in getattr(module, name).call_args_list) == 2

@@ -13,7 +13,7 @@ import torch
 
 from gwm.common.torch_setup import keeping_torch_settings
 from gwm.config import SamplingConfig, TrainConfig
-from gwm.formats.flow_reader import Frame, open_flow_dataset
+from gwm.formats.flow_reader import Frame, FrameReader, open_flow_dataset
 from gwm.formats.model import fresh_segmenter
 from gwm.training.batches import BatchLoader, Share, flow_for_loss, made_ahead
 from gwm.training.sample_cache import CachedFrame, SampleCache, nameless_file
@@ -53,6 +53,36 @@ def test_all_gaps_teach_at_once_or_one_that_is_drawn_as_in_the_published_code(
     sample = CachedFrame(np.zeros((3, 1, 1), np.uint8), [], flow, np.array(has_flow))
     shown = [loader.shown_flow(sample, step, 0)[:, 0, 0, 0].astype(int) for step in range(3000)]
     assert np.bincount(np.concatenate(shown), minlength=4) / 3000 == pytest.approx(expected, abs=0.04)
+
+
+@pytest.mark.parametrize(
+    ("normalization", "follows_frame_shape", "is_upright"),
+    [("relative", True, True), ("none", True, False), ("relative", False, False)],
+)
+def test_upright_frames_train_as_they_are_segmented_except_as_published_or_in_an_older_output(
+    normalization: str,
+    follows_frame_shape: bool,
+    is_upright: bool,
+    maskformer: SegmenterConfig,
+    train_config: TrainConfig,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    read = FrameReader.read
+
+    def read_upright(reader: FrameReader, frame_id: int) -> Frame:
+        frame = read(reader, frame_id)
+        return frame._replace(image=frame.image.swapaxes(0, 1), flow=frame.flow.swapaxes(2, 3))
+
+    monkeypatch.setattr(FrameReader, "read", read_upright)
+    segmenter = build_segmenter(maskformer)
+    config = replace(train_config, objective=ObjectiveConfig(flow_normalization=normalization))
+    cache = SampleCache(nameless_file(None), 0)
+    loader = BatchLoader(
+        open_flow_dataset(config.flow), segmenter, cache, config, follows_frame_shape=follows_frame_shape
+    )
+    in_inference = segmenter.inputs().for_image(96, 64)
+    assert in_inference[0] > in_inference[1]
+    assert loader.batch([0]).images.shape[2:] == (in_inference if is_upright else (48, 80))
 
 
 @pytest.mark.parametrize(("source", "target"), [((480, 854), (128, 224)), ((97, 131), (72, 128))])
