@@ -30,6 +30,8 @@ BORDER_PX = 2
 """Width of the strips along the image's four edges in which regions are compared."""
 BORDER_SHARE = 0.3
 """An edge counts as fully covered if the mean probability in its strip is above this."""
+BORDER_WEIGHT = 4.0
+"""What a region's squared share of the border adds to a cut of patches. The square spares objects that touch it."""
 AREA_WEIGHT = 0.5
 """What the object's area takes off a cut of patches. Values up to 1 score alike on DAVIS's training videos."""
 NO_OBJECT_COST = 10.0
@@ -105,8 +107,8 @@ def merge_by_patches(
     training frames, and the region with the most is always background. So an object may touch the border, or fill most
     of the image. Without it, the image's upper border takes its place, which objects touch least.
 
-    Two terms decide where the cut hardly does. A region costs the object its usual share of the border, in case that
-    a background has several regions. Its area is a gain, because training has seen it move unlike the background.
+    Two terms decide where the cut hardly does. A region with much of that border is costly, since sky and ground may
+    differ more than the object does. A region's area is a gain, since in training it moved unlike the background.
     """
     shares = _patch_shares(masks, features)
     videos = _video_indices(video_ids)
@@ -122,7 +124,7 @@ def merge_by_patches(
     background_side = splits.T[border.argmax(1)]
     objects = (splits != background_side[:, :, None]).long()
 
-    region_costs = border - AREA_WEIGHT * area
+    region_costs = BORDER_WEIGHT * border.square() - AREA_WEIGHT * area
     costs = normalized_cut(affinity, splits) + (objects * region_costs[:, None]).sum(2)
     costs = costs.clamp_max(NO_OBJECT_COST)
     has_tiny_side = _smaller_side_sums(area, splits) < OBJECT_AREA
