@@ -119,11 +119,12 @@ def measure(work: Path, davis: Path, segtrack: Path) -> Iterator[Row]:
     copy_scored_frames(davis, scored)
     for title, names in TRAININGS.items():
         flows = ",".join(str(prepared(work, name, by_name[name])) for name in names)
+        flow = f"flow=[{flows}]" if len(names) > 1 else f"flow={flows}"
         num_videos = sum(len(by_name[name].videos) for name in names)
         j_videos, j_photographs = [], []
         for seed in SEEDS:
             run = work / "runs" / f"{num_videos}-videos-seed-{seed}"
-            training = gwm("train", run / "model", f"flow=[{flows}]", f"seed={seed}")
+            training = gwm("train", run / "model", flow, f"seed={seed}")
             scoring = (f"model={run / 'model'}", "protocol=label_free", "report.num_samples=0")
             videos = gwm("evaluate", run / "videos", f"data={scored}", *scoring)
             photographs = gwm(
