@@ -40,6 +40,7 @@ from gwm_model.networks.hub import hub_file
 from gwm_model.networks.object_probe import ObjectProbes
 from gwm_model.networks.reduced_head import FeatureReduction, ReducedMaskFormerHead
 from gwm_model.networks.residual_head import ResidualHead
+from gwm_model.pickling import sent_by_value
 
 FORMAT_VERSION = 1
 """The version of segmenter.json."""
@@ -47,6 +48,7 @@ OLD_WEIGHTS = ("backbone.network.", "head.query_decoder.project.")
 """Name prefixes under which older files have unused weights, which are ignored on loading."""
 
 
+@sent_by_value
 class Segmenter(nn.Module):
     """Images of any size -> float32 logits of K regions; the softmax over K gives the region probabilities."""
 
