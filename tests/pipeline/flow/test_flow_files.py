@@ -1,5 +1,6 @@
 """Flow that other tools made: Middlebury's .flo and KITTI's PNG, alone and as a dataset to train from."""
 
+import json
 import re
 import shutil
 import struct
@@ -220,3 +221,25 @@ def test_an_export_of_some_frames_is_read_back_whole(make_video, tmp_path, capfd
         return [{column: row[column] for column in row if "flow_" in column} for row in rows]
 
     assert flows("again") == flows("flow")
+
+
+@pytest.mark.usefixtures("without_ray")
+def test_an_output_of_an_earlier_version_stays_until_its_files_change(tmp_path, monkeypatch, capfd):
+    """Commit 557ec1a1 wrote it, without stamps of the files, and with the frames' numbers as their times."""
+    shutil.copytree(Path(__file__).parents[2] / "released-557ec1a1/flow-files", tmp_path, dirs_exist_ok=True)
+    monkeypatch.chdir(tmp_path)
+
+    def num_done() -> int:
+        options = (
+            "estimate_flow.files=files",
+            "estimate_flow.gaps=[1]",
+            "frames=true",
+            "skip_motionless=false",
+        )
+        assert main(["prepare", "frames", "flow", *options, "tracking.uri=none"]) == 0
+        return json.loads(capfd.readouterr().out.splitlines()[-1])["units"]["done"]
+
+    assert num_done() == 0
+    Path("files/walk/00000.flo").write_bytes(encode_flo(np.full((2, 16, 24), 0.5, np.float32)))
+    assert num_done() == 1
+    assert (FrameReader(open_flow_dataset("flow")).read(0).flow == 7.5).all()  # at 15 times the size
