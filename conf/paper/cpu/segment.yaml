@@ -1,4 +1,4 @@
-# The paper's method on a CPU, third command: the regions of each image and their merged mask, without any postprocessing.
+# The regions of each image and their merged mask, without any refinement. gwm segment gives better masks without this config.
 #   gwm segment images masks model=model --config conf/paper/cpu/segment.yaml
 refine:
   method: none

@@ -121,8 +121,8 @@ class Dataset:
             found = replace(found, has_other_inputs=True)
         if found.method != new.method:
             say_once(
-                f"gwm: {url} was started by an earlier version of gwm, whose masks are less accurate. New masks use "
-                "the current method; to get consistent masks, choose a new output."
+                f"gwm: {url} was started by an earlier version of gwm, whose masks may be less accurate. New masks "
+                "use the current method; to get consistent masks, choose a new output."
             )
         return _recorded(url, found)
 

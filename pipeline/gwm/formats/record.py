@@ -30,7 +30,7 @@ Naming = Literal["full", "stem", "released"]
 """The naming scheme of user-facing files: `full` as in `names.file_url`, `stem` without the image's suffix, and
 `released` for older datasets that record none, in which `a.png` and `a.png.jpg` share a file."""
 
-MASK_METHOD = 8
+MASK_METHOD = 9
 """The version of the masking method, stored in shard metadata and dataset.json; 1 if none is stored. It rises when the
 masks of the same model and options change, so that a rerun can warn that its output mixes two methods."""
 IN_WORDS = {
