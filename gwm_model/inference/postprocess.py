@@ -28,6 +28,7 @@ from gwm_model.detector.objects import Category, Instance, component_instances
 from gwm_model.images import Downscaled, Image, as_pixels, resize_map
 from gwm_model.postprocessing.colour_cut import along_colours
 from gwm_model.postprocessing.components import MIN_AREA
+from gwm_model.postprocessing.region_labels import LabelRuns, enlarged_labels
 from gwm_model.postprocessing.sam import QUICK_SIDE_PX, load_sam
 from gwm_model.postprocessing.upsampling import upsample
 
@@ -214,6 +215,13 @@ def _enlarged_regions(
     """Returns the probabilities of the K regions at the image's size."""
     upsampled = upsample(output.regions.cpu(), request.image, config).numpy()
     return np.stack([_enlarged(region, request.size_px) for region in upsampled])
+
+
+def region_labels(
+    output: NetworkOutput, size_px: tuple[int, int], image: Image | None, config: RefineConfig
+) -> LabelRuns:
+    """Returns the likeliest region of each pixel, as in `Prediction.regions`, in a fraction of the time."""
+    return enlarged_labels(upsample(output.regions.cpu(), image, config).numpy(), size_px)
 
 
 def _union_of_objects(output: DetectorOutput, request: DecodingRequest, *, with_regions: bool) -> Prediction:

@@ -20,7 +20,7 @@ CONTINUED_CHARACTERS = bytes(range(ord("0") + 32, ord("0") + 64))
 def encode_edges(edges: npt.NDArray[np.int64], height_px: int, width_px: int) -> bytes:
     """As `encode_mask`, from the pixels at which runs of foreground start and stop, counted down the columns."""
     bounds = np.concatenate([[0], edges, [height_px * width_px]])
-    counts = (bounds[1:] - bounds[:-1]).tolist()
+    counts = bounds[1:] - bounds[:-1]
     runs = {"size": [height_px, width_px], "counts": counts if counts[-1] else counts[:-1]}
     return bytes(coco.frPyObjects(runs, height_px, width_px)["counts"])
 
@@ -77,8 +77,20 @@ def _compressed(runs: npt.NDArray[np.int64], places: npt.NDArray[np.int64]) -> l
 
 def encode_mask(mask: npt.NDArray[np.bool_]) -> bytes:
     """COCO compressed run lengths of a mask [H, W]."""
-    columns = cv2.transpose(np.asarray(mask, np.uint8))  # in a tenth of NumPy's time
-    return bytes(coco.encode(columns.T)["counts"])
+    pixels = cv2.transpose(np.asarray(mask, np.uint8)).ravel()  # in a tenth of NumPy's time
+    edges = np.flatnonzero(pixels[1:] != pixels[:-1]) + 1
+    return encode_edges(np.insert(edges, 0, 0) if pixels[0] else edges, *mask.shape)
+
+
+def encode_labels(
+    bounds: npt.NDArray[np.int64], labels: npt.NDArray[np.int64], num_labels: int, size_px: Sequence[int]
+) -> list[bytes]:
+    """As `encode_mask` for each label of a map, from its runs' bounds and labels. Neighbouring runs must differ."""
+    runs = np.stack([bounds[:-1], bounds[1:]], 1)
+    return [
+        encode_edges(runs.take(np.flatnonzero(labels == label), 0).ravel(), *size_px)
+        for label in range(num_labels)
+    ]
 
 
 def decode_mask(rle: bytes, height_px: int, width_px: int) -> npt.NDArray[np.bool_]:

@@ -25,6 +25,7 @@ from gwm.roi import RegionsOfInterest
 from gwm_model.images import Downscaled, Image
 
 if TYPE_CHECKING:  # it imports torch
+    from gwm.masks.sparse_maps import SparseMap
     from gwm_model.detector.interface import DetectorOutput, RawObjects
 
 T = TypeVar("T")
@@ -159,6 +160,8 @@ class Regions:
     """Each image's region probabilities [K, h, w], with `write_segments`; else none."""
     object_probability: Sequence[npt.NDArray[np.float32]] = ()
     """Each image's foreground probability [h, w]."""
+    sparse_probability: Sequence["SparseMap"] = ()
+    """Stands in for `object_probability` on the way to another worker, if that only enlarges and encodes it."""
     object_scores: Sequence[float] = ()
     """Each image's `object_score`; empty if the model computes none."""
     raw_objects: Sequence["RawObjects | None"] = ()

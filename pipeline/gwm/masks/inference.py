@@ -16,6 +16,7 @@ from gwm.engine.resources import torch_device
 from gwm.formats.masks import MaskRow, encode_mask, frame_path, instance_columns, mask_columns
 from gwm.formats.model import Model, open_predictor, read_cached_logits
 from gwm.formats.objects import without_ids
+from gwm.formats.rle import encode_labels
 from gwm.io import storage
 from gwm.masks.chunks import (
     Chunk,
@@ -29,6 +30,7 @@ from gwm.masks.chunks import (
     watched_regions,
 )
 from gwm.masks.flagged import AT_OBJECT_LIMIT, UNFAMILIAR
+from gwm.masks.sparse_maps import SparseMap
 from gwm.media.images import Mask
 from gwm.media.pictures import encode_png
 from gwm.roi import RegionsOfInterest
@@ -37,7 +39,7 @@ from gwm_model.detector.appearance import appearances_of
 from gwm_model.detector.interface import DetectorOutput, ModelOutput, NoObjects
 from gwm_model.detector.objects import MAX_OBJECTS
 from gwm_model.images import Downscaled, Image, as_pixels, resize_map
-from gwm_model.inference.postprocess import NetworkOutput, postprocess
+from gwm_model.inference.postprocess import NetworkOutput, postprocess, region_labels
 from gwm_model.inference.predictor import Predictor, VideoPredictor
 from gwm_model.inference.video_decision import VideoDecision
 from gwm_model.networks.precision import precision_on
@@ -115,17 +117,21 @@ class ModelNetwork:
         kept = LoadedImages(
             sizes_px=loaded.sizes_px, errors=loaded.errors, pictures=pictures, for_alpha=loaded.for_alpha
         )
+        # Soft edges resize the probability, and so need all of its values.
+        if self._config.refines_apart and regions.is_refined and not self._config.write_alpha:
+            sparse = [SparseMap.of(probability) for probability in regions.object_probability]
+            regions = replace(regions, object_probability=(), sparse_probability=sparse)
         return PredictedChunk(chunk, kept, regions)
 
     def _needs_pictures(self, chunk: Chunk, loaded: LoadedImages, regions: Regions) -> bool:
         """Returns whether postprocessing will read the downscaled images."""
         if regions.detections:
             return chunk.is_video and self._describes_objects
-        return (
-            not regions.is_refined
-            or self._config.write_segments
-            or (self._config.write_alpha and not loaded.for_alpha)
-            or any(raw_objects is not None for raw_objects in regions.raw_objects)
+        config = self._config
+        has_objects = any(raw_objects is not None for raw_objects in regions.raw_objects)
+        has_edges_to_fit = not regions.is_refined or config.write_segments or has_objects
+        return (config.refine.needs_image and has_edges_to_fit) or (
+            config.write_alpha and not loaded.for_alpha
         )
 
     def _show_progress(self, num_passes: int) -> None:
@@ -202,7 +208,8 @@ def _network_outputs(
     """Converts a chunk's NumPy arrays back to network outputs. Those below `min_object_score` are emptied."""
     regions = predicted.regions
     outputs = []
-    for index, probability in enumerate(map(torch.from_numpy, regions.object_probability)):
+    probabilities = [*regions.object_probability, *(each.dense() for each in regions.sparse_probability)]
+    for index, probability in enumerate(map(torch.from_numpy, probabilities)):
         # Unless the regions are to be written, only the foreground is sent, and it stands in for them.
         masks = torch.from_numpy(regions.masks[index]) if len(regions.masks) else probability[None]
         outputs.append(NetworkOutput(masks, None, probability, is_refined=is_refined))
@@ -281,7 +288,6 @@ def object_masks(
             sizes_px[index],
             image,
             config.refine,
-            with_regions=config.write_segments,
             device=torch_device(config.placement.segment_images),
             within=watched[index] if watched else None,
             min_confidence=config.min_confidence,
@@ -293,12 +299,12 @@ def object_masks(
             columns |= instance_columns(prediction, appearances)
         elif with_objects:
             columns |= instance_columns(prediction)
+        if config.write_segments:
+            columns["segments_rle"] = _encode_regions(outputs[index], prediction.mask, image, config)
         if for_alpha:
             image = for_alpha[index]
         if config.write_alpha and image is not None:
             columns["alpha_png"] = _alpha_png(prediction.probability, image)
-        if prediction.regions is not None:
-            columns["segments_rle"] = _encode_regions(prediction.regions)
         return columns
 
     all_columns = list(on_all_cores(columns_of, range(len(outputs))))
@@ -313,7 +319,12 @@ def _alpha_png(probability: np.ndarray, image: Image) -> bytes:
     return encode_png(levels * (255 // top_level))
 
 
-def _encode_regions(probabilities: np.ndarray) -> list[bytes]:
-    """Assigns each pixel to the likeliest of the regions [K, H, W]; returns each region's run-length encoded mask."""
-    likeliest = probabilities.argmax(0)
-    return [encode_mask(likeliest == region) for region in range(len(probabilities))]
+def _encode_regions(
+    output: ModelOutput, mask: Mask, image: Image | None, config: SegmentConfig
+) -> list[bytes]:
+    """Returns the run-length encoded mask of each region. Those of a detector are its background and its objects."""
+    if isinstance(output, DetectorOutput):
+        return [encode_mask(~mask), encode_mask(mask)]
+    height_px, width_px = mask.shape
+    runs = region_labels(output, (height_px, width_px), image, config.refine)
+    return encode_labels(runs.bounds, runs.labels, len(output.regions), mask.shape)

@@ -2,19 +2,25 @@ import pickle
 from dataclasses import replace
 
 import cv2
+import numpy as np
 import pytest
+import torch
+from pycocotools import mask as coco
 
 from gwm.common import torch_setup
 from gwm.common.placement import SegmentPlacement, StagePlacement
 from gwm.extras.demo.scenes import render_scene
 from gwm.formats.masks import encode_mask
+from gwm.formats.rle import encode_labels
 from gwm.masks.chunks import MaskedChunk, PredictedChunk
 from gwm.masks.job import stages_of
 from gwm.masks.load_chunk import LoadChunk
 from gwm.masks.segment_images import RefineMasks, SegmentImages
+from gwm.masks.sparse_maps import SparseMap
 from gwm_model import ObjectFinder, load_segmenter, read_image
 from gwm_model.config import RefineConfig
 from gwm_model.images import decode_image
+from gwm_model.inference.postprocess import NetworkOutput, postprocess
 from tests.pipeline.conftest import pass_stages
 from tests.pretended_gpu import pretended_gpu
 
@@ -86,3 +92,55 @@ def test_soft_edges_and_regions_change_no_mask(segment_stages, tmp_path):
     assert 0 < plain.area_fraction < 1
     assert soft.mask_rle == plain.mask_rle
     assert decode_image(soft.alpha_png).shape[:2] == (240, 360)
+
+
+def beside_a_gpu(segment_stages, config):
+    """Returns what a GPU's worker sends to postprocessing, with the network on the CPU, and the resulting masks."""
+    job, on_gpu = segment_stages.job(config), SegmentPlacement(segment_images=StagePlacement(num_gpus=1))
+    _, load, network, refine, _ = stages_of(replace(job, config=replace(job.config, placement=on_gpu)))
+    (sent,) = pass_stages([load, network], segment_stages.plan(config))
+    (done,) = pass_stages([refine], [pickle.loads(pickle.dumps(sent))])
+    return sent, done.masks
+
+
+@pytest.mark.parametrize(("method", "write_segments"), [("none", True), ("decoder", False)])
+def test_postprocessing_gets_no_pixels_that_it_does_not_read(
+    method, write_segments, segment_stages, tmp_path
+):
+    (tmp_path / "videos").mkdir()
+    scene = render_scene(0, num_frames=1, height_px=240, width_px=360).frames[0]
+    cv2.imwrite(str(tmp_path / "videos/a.jpg"), scene)
+    config = segment_stages.config(refine=RefineConfig(method=method), write_segments=write_segments)
+    sent, masks = beside_a_gpu(segment_stages, config)
+    assert not sent.loaded.pictures
+    assert bool(sent.regions.sparse_probability) == (method == "decoder")
+    assert masks == segment_stages.pass_on(config, LoadChunk, SegmentImages)[0].masks
+
+
+@pytest.mark.parametrize("size_px", [(540, 960), (120, 213), (50, 70)])
+def test_a_sparse_map_is_small_and_gives_the_same_mask_and_quality(size_px):
+    noise = cv2.resize(
+        np.random.default_rng(0).normal(size=(3, 5)), (213, 120), interpolation=cv2.INTER_CUBIC
+    )
+    probability = torch.from_numpy(noise * 20).float().sigmoid()
+    sparse = SparseMap.of(probability.numpy())
+    assert len(pickle.dumps(sparse)) < probability.nbytes / 2
+    whole, unpacked = (
+        postprocess(NetworkOutput(each[None], None, each, is_refined=True), size_px, None, RefineConfig())
+        for each in (probability, torch.from_numpy(sparse.dense()))
+    )
+    assert 0 < whole.mask.mean() < 1
+    assert np.array_equal(whole.mask, unpacked.mask)
+    assert whole.quality == unpacked.quality
+
+
+@pytest.mark.parametrize("shape", [(1, 1), (5, 7), (40, 3)])
+def test_labels_are_encoded_as_their_masks_are(shape):
+    labels = np.random.default_rng(0).integers(0, 3, shape, np.uint8)
+    assert encode_mask(labels == 0) == coco.encode(np.asfortranarray(labels == 0, np.uint8))["counts"]
+    assert encode_mask(labels < 9) == coco.encode(np.ones(shape, np.uint8, order="F"))["counts"]
+    pixels = labels.T.ravel().astype(np.int64)
+    starts = np.flatnonzero(np.diff(pixels, prepend=-1))
+    assert encode_labels(np.append(starts, pixels.size), pixels[starts], 4, shape) == [
+        encode_mask(labels == label) for label in range(4)
+    ]
