@@ -22,6 +22,8 @@ from gwm_model.networks.precision import autocast, precision_on
 
 T = TypeVar("T")
 
+MAX_SAMPLED_MAPS = 2**16 - 1
+"""The largest batch of cuDNN's grid sampler. The lookup has a map for each cell of each pair."""
 STRIDE_PX = 8
 MIN_SIDE_PX = 128
 """Smallest side of RAFT's input: its coarsest correlation level must keep two cells."""
@@ -278,8 +280,16 @@ def _looked_up(
     found = []
     for volume, (scale, around) in zip(pyramid, windows, strict=True):
         grid = (centres * scale + around).permute(0, 2, 3, 1)  # with x and y last, the sum is not vectorised
-        found.append(F.grid_sample(volume, grid, align_corners=True).view(num_pairs, height, width, -1))
+        found.append(_sampled(volume, grid).view(num_pairs, height, width, -1))
     return torch.cat(found, -1).permute(0, 3, 1, 2)
+
+
+def _sampled(volume: Tensor, grid: Tensor) -> Tensor:
+    """Samples each pixel's correlation map on its grid, in pieces that cuDNN accepts."""
+    if len(volume) <= MAX_SAMPLED_MAPS:
+        return F.grid_sample(volume, grid, align_corners=True)
+    pieces = zip(torch.split(volume, MAX_SAMPLED_MAPS), torch.split(grid, MAX_SAMPLED_MAPS), strict=True)
+    return torch.cat([F.grid_sample(maps, places, align_corners=True) for maps, places in pieces])
 
 
 def _channels_last(maps: Tensor) -> Tensor:

@@ -23,6 +23,8 @@ OPTIONS: dict[str, Any] = {
     "default_block_size": 5 * 2**20,
     "max_concurrency": 1,  # otherwise s3fs asks for a file's size before it reads it
     "config_kwargs": {
+        # Threads share one client. With the usual ten, six of a training's sixteen readers would always wait.
+        "max_pool_connections": 64,
         "connect_timeout": 5,
         "read_timeout": 60,
         "request_checksum_calculation": "when_required",  # Google's server and others refuse a checksum at the end
@@ -34,7 +36,7 @@ _is_own_listing = ContextVar("is_own_listing", default=False)
 
 
 class PatientS3(s3fs.S3FileSystem):  # type: ignore[misc]
-    """The s3:// file system with gwm's retries. Each process and thread has its own instance."""
+    """The s3:// file system with gwm's retries. Each process has one instance, which its threads share."""
 
     retries = 1  # tries of s3fs itself
 

@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
+from threading import Barrier
 from typing import Any
 
 import pytest
@@ -16,6 +17,7 @@ from gwm.config import EstimateFlowConfig, PrepareConfig, SegmentConfig
 from gwm.io import config_paths, storage
 from gwm.io.s3 import PatientS3
 from gwm.io.storage_errors import explain
+from tests.fault_proxy import Faults, fault_proxy
 
 
 @pytest.fixture(scope="module")
@@ -235,3 +237,21 @@ def test_sentences_hold_no_secrets() -> None:
     assert explain(RuntimeError("other"), url) is None
     with pytest.raises(GwmError, match="unknown kind of URL 'abc://'"):
         storage.read_bytes("abc://bucket/x")
+
+
+def test_all_readers_of_a_training_have_a_connection_at_once(
+    bucket: str, s3_server: str, use_server: Callable[..., None]
+) -> None:
+    from gwm.training.batches import READERS
+
+    all_have_asked = Barrier(READERS)
+
+    def wait_for_all(_method: str, target: str) -> None:
+        if target.endswith("/frame"):
+            all_have_asked.wait(timeout=120)
+
+    storage.write_bytes(f"{bucket}/frame", b"pixels")
+    with fault_proxy(s3_server, Faults(refuse=wait_for_all)) as proxy, ThreadPoolExecutor(READERS) as threads:
+        use_server(AWS_ENDPOINT_URL=proxy.endpoint)
+        storage.exists(f"{bucket}/other")  # the threads then find a client
+        assert set(threads.map(storage.read_bytes, [f"{bucket}/frame"] * READERS)) == {b"pixels"}
