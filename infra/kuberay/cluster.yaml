@@ -1,5 +1,5 @@
 # A Ray cluster that grows and shrinks by itself: a head, up to 24 CPU machines and up to 8 GPU machines.
-# Eight L4 GPUs need at least 65 cores to stay busy with images, and each H200 at least 35 (infra/speed.md, extrapolated).
+# Eight L4 GPUs need at least 42 cores to stay busy with images, and each H200 at least 35 (infra/speed.md, extrapolated).
 # `gwm submit` sends jobs to it. The jobs beside this file bring the same cluster of their own.
 #   kubectl create secret generic gwm-storage --from-env-file=storage.env && kubectl apply -f infra/kuberay/cluster.yaml
 # The images hold all default weights in /opt/weights (HF_HOME and TORCH_HOME), so no pod needs the Hugging Face hub.
@@ -52,6 +52,7 @@ spec:
           containers:
             - name: ray-worker
               image: gwm:0.1.0-cpu
+              env: [{name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "115"}]  # or Ray uses only 30 s of the notice
               resources: {requests: {cpu: "15", memory: 56Gi}, limits: {cpu: "15", memory: 56Gi}}
               envFrom:
                 - secretRef: {name: gwm-storage}
@@ -61,7 +62,7 @@ spec:
       minReplicas: 0
       maxReplicas: 8
       replicas: 0
-      rayStartParams: {}
+      rayStartParams: {num-cpus: "11"}
       template:
         spec:
           serviceAccountName: gwm
@@ -78,7 +79,9 @@ spec:
           containers:
             - name: ray-worker
               image: gwm:0.1.0-gpu
-              resources: {requests: {cpu: "7", memory: 28Gi, ephemeral-storage: 130Gi, nvidia.com/gpu: "1"}, limits: {cpu: "7", memory: 28Gi, nvidia.com/gpu: "1"}}
+              env: [{name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "115"}]  # or Ray uses only 30 s of the notice
+              # gwm needs eight cores to give a GPU all its workers. A CPU limit would throttle them and the decoders.
+              resources: {requests: {cpu: "11", memory: 44Gi, ephemeral-storage: 130Gi, nvidia.com/gpu: "1"}, limits: {memory: 44Gi, nvidia.com/gpu: "1"}}
               volumeMounts: [{name: feature-cache, mountPath: /home/ray/.cache}]
               envFrom:
                 - secretRef: {name: gwm-storage}

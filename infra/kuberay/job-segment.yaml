@@ -17,7 +17,7 @@ metadata:
 spec:
   # The cluster starts without workers. These options request all its GPUs at once, instead of one after the other.
   entrypoint: >-
-    gwm segment images=s3://gwm/photos model=s3://gwm/model output=s3://gwm/masks
+    gwm segment images=s3://gwm/photos model=s3://gwm/model output=s3://gwm/masks max_failed_share=0.01
     placement.segment_images.num_gpus=0.25 placement.segment_images.num_actors=32
   shutdownAfterJobFinishes: true
   ttlSecondsAfterFinished: 600
@@ -60,6 +60,7 @@ spec:
             containers:
               - name: ray-worker
                 image: gwm:0.1.0-cpu
+                env: [{name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "115"}]  # or Ray uses only 30 s of the notice
                 resources: {requests: {cpu: "15", memory: 56Gi}, limits: {cpu: "15", memory: 56Gi}}
                 envFrom:
                   - secretRef: {name: gwm-storage}
@@ -69,7 +70,7 @@ spec:
         minReplicas: 0
         maxReplicas: 8
         replicas: 0
-        rayStartParams: {}
+        rayStartParams: {num-cpus: "11"}
         template:
           spec:
             serviceAccountName: gwm
@@ -86,7 +87,9 @@ spec:
             containers:
               - name: ray-worker
                 image: gwm:0.1.0-gpu
-                resources: {requests: {cpu: "7", memory: 28Gi, ephemeral-storage: 130Gi, nvidia.com/gpu: "1"}, limits: {cpu: "7", memory: 28Gi, nvidia.com/gpu: "1"}}
+                env: [{name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "115"}]  # or Ray uses only 30 s of the notice
+                # gwm needs eight cores to give a GPU all its workers. A CPU limit would throttle them and the decoders.
+                resources: {requests: {cpu: "11", memory: 44Gi, ephemeral-storage: 130Gi, nvidia.com/gpu: "1"}, limits: {memory: 44Gi, nvidia.com/gpu: "1"}}
                 volumeMounts: [{name: feature-cache, mountPath: /home/ray/.cache}]
                 envFrom:
                   - secretRef: {name: gwm-storage}

@@ -59,6 +59,7 @@ spec:
             containers:
               - name: ray-worker
                 image: gwm:0.1.0-cpu
+                env: [{name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "115"}]  # or Ray uses only 30 s of the notice
                 resources: {requests: {cpu: "15", memory: 56Gi}, limits: {cpu: "15", memory: 56Gi}}
                 envFrom:
                   - secretRef: {name: gwm-storage}
@@ -68,7 +69,7 @@ spec:
         minReplicas: 0
         maxReplicas: 8
         replicas: 0
-        rayStartParams: {}
+        rayStartParams: {num-cpus: "11"}
         template:
           spec:
             serviceAccountName: gwm
@@ -85,7 +86,9 @@ spec:
             containers:
               - name: ray-worker
                 image: gwm:0.1.0-gpu
-                resources: {requests: {cpu: "7", memory: 28Gi, ephemeral-storage: 130Gi, nvidia.com/gpu: "1"}, limits: {cpu: "7", memory: 28Gi, nvidia.com/gpu: "1"}}
+                env: [{name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "115"}]  # or Ray uses only 30 s of the notice
+                # gwm needs eight cores to give a GPU all its workers. A CPU limit would throttle them and the decoders.
+                resources: {requests: {cpu: "11", memory: 44Gi, ephemeral-storage: 130Gi, nvidia.com/gpu: "1"}, limits: {memory: 44Gi, nvidia.com/gpu: "1"}}
                 volumeMounts: [{name: feature-cache, mountPath: /home/ray/.cache}]
                 envFrom:
                   - secretRef: {name: gwm-storage}

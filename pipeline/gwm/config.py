@@ -48,7 +48,7 @@ class TrackingConfig:
     experiment: str | None = None
     """The experiment. By default, MLFLOW_EXPERIMENT_NAME or MLFLOW_EXPERIMENT_ID chooses it, or else it is `gwm`."""
     system_metrics: bool = True
-    """Also log, every ten seconds, the CPU, memory and GPU use of the driver's machine."""
+    """Also log, every ten seconds, the CPU and memory use of the driver's machine, and that of any GPU in it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -345,11 +345,14 @@ class PrepareConfig:
     """Remove the flow of videos that no longer exist, or that their list no longer names."""
     retry_quarantined: bool = False
     """Try quarantined units again."""
+    max_failed_share: float = 0.0
+    """The share of the inputs, from 0 to 1, that may fail while the command still exits with 0. They are reported."""
     tracking: TrackingConfig = TrackingConfig()
     placement: PreparePlacement = PreparePlacement()
 
     def __post_init__(self) -> None:
         _check_part(self.part)
+        _check_scores(max_failed_share=self.max_failed_share)
         at_least(1, max_frames=self.max_frames)
         is_sampled = self.decode.spread_frames is not None
         require(
@@ -602,6 +605,8 @@ class SegmentConfig:
     """Remove the masks of images and videos that no longer exist, or that their list no longer names."""
     retry_quarantined: bool = False
     """Try quarantined units again, and images that got no mask."""
+    max_failed_share: float = 0.0
+    """The share of the inputs, from 0 to 1, that may fail while the command still exits with 0. They are reported."""
     tracking: TrainTrackingConfig = TrainTrackingConfig()
     """If this command trains a model, tracking.registered_model is the name to register it under."""
     placement: SegmentPlacement = SegmentPlacement()
@@ -616,6 +621,7 @@ class SegmentConfig:
         at_least(1, anchor_frames=self.anchor_frames)
         _check_scales(self.input_scales)
         _check_part(self.part)
+        _check_scores(max_failed_share=self.max_failed_share)
         _check_scores(min_object_score=self.min_object_score, min_confidence=self.min_confidence)
         _check_tiles(self.tiles)
         require(

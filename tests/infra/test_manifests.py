@@ -11,10 +11,12 @@ import jsonschema
 import pytest
 import ray
 import yaml
+from ray._private import ray_constants
 from ray.scripts import scripts as ray_scripts
 
 from gwm.common.load_config import load_config
 from gwm.config import EvaluateConfig, PrepareConfig, SegmentConfig, TrainConfig
+from gwm.engine.resources import _workers_of_a_gpu
 
 PROJECT = Path(__file__).parents[2]
 KUBERAY = PROJECT / "infra" / "kuberay"
@@ -138,3 +140,31 @@ def test_a_gpu_worker_has_a_disk_for_a_full_feature_cache() -> None:
         machine["BlockDeviceMappings"][0]["Ebs"]["VolumeSize"],
     )
     assert min(sizes_gib) * 2**30 >= 2 * TrainConfig(flow="", output="").cache.max_bytes
+
+
+def test_a_gpu_pod_has_the_cores_for_all_workers_of_its_gpu() -> None:
+    (group,) = (
+        each
+        for each in read(KUBERAY / "cluster.yaml")["spec"]["workerGroupSpecs"]
+        if each["groupName"] == "gpu"
+    )
+    resources = group["template"]["spec"]["containers"][0]["resources"]
+    assert group["rayStartParams"]["num-cpus"] == resources["requests"]["cpu"]
+    assert "cpu" not in resources["limits"]
+    machines = [{"CPU": float(resources["requests"]["cpu"]), "GPU": 1.0}]
+    assert (_workers_of_a_gpu(4, 1, machines), _workers_of_a_gpu(2, 2, machines)) == (4, 2)
+
+
+def test_ray_drains_a_spot_worker_for_nearly_its_whole_notice() -> None:
+    name = "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S"
+    assert hasattr(ray_constants, name)
+    for group in read(KUBERAY / "cluster.yaml")["spec"]["workerGroupSpecs"]:
+        pod = group["template"]["spec"]
+        variables = {each["name"]: each["value"] for each in pod["containers"][0]["env"]}
+        assert 0 < pod["terminationGracePeriodSeconds"] - float(variables[name]) <= 10
+
+
+@pytest.mark.parametrize("command", ["prepare", "segment"])
+def test_a_few_broken_inputs_do_not_fail_a_job(command: str) -> None:
+    words = shlex.split(read(KUBERAY / f"job-{command}.yaml")["spec"]["entrypoint"])[2:]
+    assert 0 < load_config(CONFIGS[command], None, words).max_failed_share <= 0.01

@@ -27,7 +27,7 @@ LOWEST_SHOWN = 3
 def show_result(summary: Summary, source: str, output: str, seconds: float) -> None:
     """Prints a command's result, for people or for programs."""
     is_on_screen = sys.stdout.isatty() and sys.stderr.isatty()
-    if is_partial(summary) and not is_on_screen:
+    if (is_partial(summary) or "failed_inputs" in summary) and not is_on_screen:
         say(f"gwm: {' '.join(_failed(summary, output))}")
     if not sys.stdout.isatty():
         print_result(
@@ -40,7 +40,9 @@ def show_result(summary: Summary, source: str, output: str, seconds: float) -> N
 
 def is_partial(summary: Summary) -> bool:
     """Whether a command left some work undone, so that it exits with 2."""
-    undone = summary.get("units", {}).get("quarantined", 0) or summary.get("errors", 0) or "tracks" in summary
+    has_failures = summary.get("units", {}).get("quarantined", 0) or summary.get("errors", 0)
+    is_tolerated = summary.get("failed_inputs", {}).get("is_tolerated")
+    undone = (has_failures and not is_tolerated) or "tracks" in summary
     return bool(undone or summary.get("registration_error") or summary.get("unwritten_files"))
 
 
@@ -180,6 +182,13 @@ def _problems(summary: Summary, output: str) -> list[str]:
 
 def _failed(summary: Summary, output: str) -> list[str]:
     sentences = [_failures(summary, output)]
+    if (found := summary.get("failed_inputs")) and found["examples"]:
+        allowed = ", which max_failed_share allows" * found["is_tolerated"]
+        names = ", ".join(map(printable, found["examples"]))
+        more = " and others" * (found["failed"] > len(found["examples"]))
+        sentences.append(
+            f"{found['failed']:,} of {counted(found['in_all'], 'input')} failed{allowed}: {names}{more}."
+        )
     if summary["command"] == "export" and summary.get("errors") and not summary.get("outdated"):
         sentences.append("The column error of the mask shards says why.")
     if unwritten := summary.get("unwritten_files"):

@@ -26,6 +26,7 @@ NOT_PART_OF_A_RESULT = (
     "part",
     "prune",
     "retry_quarantined",
+    "max_failed_share",
     "write_files",
     "cutouts",
     "decode.timeout_s",

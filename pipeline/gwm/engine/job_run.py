@@ -18,6 +18,7 @@ from gwm.engine.progress import JobProgress, UnitTotals, write_summary
 from gwm.engine.resources import network_stage
 from gwm.formats.manifest import PartWriter, ShardEntry
 from gwm.formats.manifest import totals as sums_of
+from gwm.resume.failed_inputs import failed_inputs
 from gwm.resume.to_do import JobInputs
 from gwm.resume.units import WAITING, Input, Outcome
 from gwm.tracking.mlflow_logger import MlflowLogger
@@ -55,6 +56,8 @@ class JobRun:
     has_planned: bool = False
     is_main: bool = True
     """Whether this job makes the command's output. Only this job's totals and datasets are logged to MLflow."""
+    _has_passing_failures: bool = False
+    """Whether a unit failed for a reason that may pass, so that the next run tries it again."""
     _stage_seconds: Counter[str] = field(default_factory=Counter)
     """The seconds by stage spent within `units`. Unlike `totals`, it excludes the steps that follow."""
 
@@ -92,6 +95,7 @@ class JobRun:
                     manifest.add(outcome.entry)
                     self.progress.forget(outcome.entry.unit)
                 elif outcome.reason:
+                    self._has_passing_failures = True
                     say(
                         f"gwm: {outcome.source} is skipped, and the next run tries it again: {outcome.reason}."
                     )
@@ -132,7 +136,22 @@ class JobRun:
             self.logger.log_dataset(self.job.output.url, entries, context="output")
         counts = {"gone": self.totals.num_gone, "noai": self.totals.num_noai}
         counts = {name: count for name, count in counts.items() if count}
-        return {"bytes": self.totals.num_bytes, **counts, "dataset": asdict(sums_of(entries))}
+        return {
+            "bytes": self.totals.num_bytes,
+            **counts,
+            **self._failures(),
+            "dataset": asdict(sums_of(entries)),
+        }
+
+    def _failures(self) -> dict[str, Any]:
+        """Returns the summary's `failed_inputs`, if any input has failed and `max_failed_share` may tolerate that."""
+        config: PrepareConfig | SegmentConfig = self.job.config
+        if not (config.max_failed_share and (self.totals.num_errors or self.totals.units["quarantined"])):
+            return {}
+        spec = config.videos if isinstance(config, PrepareConfig) else config.images
+        found = failed_inputs(self.job.output, spec, self.entries)
+        is_few = found["failed"] / max(1, found["in_all"]) <= config.max_failed_share
+        return {"failed_inputs": found | {"is_tolerated": is_few and not self._has_passing_failures}}
 
     def write_summary(self, counts: Mapping[str, int] | None = None, **values: Any) -> dict[str, Any]:
         """Writes and returns summary.json: counts of done, skipped and failed work, timings, and the given values."""

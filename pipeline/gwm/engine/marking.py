@@ -16,6 +16,7 @@ from typing import Any, TypeVar, cast
 from gwm.common.console import without_secrets
 from gwm.common.errors import GwmError
 from gwm.engine import liveness
+from gwm.engine.gpu_use import GPU_USE
 from gwm.formats import job_states, ownership
 from gwm.formats.dataset import check_writable
 from gwm.formats.job_states import JobState
@@ -232,6 +233,8 @@ def marked(command: str, config: Any) -> Iterator[None]:
         return
     check_writable(config.output)
     check_kind(command, config.output)
+    if not _marks.get():  # no other command has called this one
+        GPU_USE.clear()
     mark = JobMark(command, config)
     token = _marks.set((*_marks.get(), mark))
     try:

@@ -12,6 +12,7 @@ from typing import Any
 from gwm.common.console import Field, Progress, Rate, say_once, version
 from gwm.common.errors import GwmError
 from gwm.common.local_ray import is_running
+from gwm.engine.gpu_use import GPU_USE
 from gwm.engine.job import Job
 from gwm.engine.liveness import HEARTBEAT_S, sign_of_life
 from gwm.engine.marking import mark_of
@@ -42,6 +43,7 @@ def write_summary(
         **({"part": job.part} if job.part else {}),
         "units": units,
         **extra,
+        **GPU_USE.summary(),
         "seconds": {stage: round(value, 3) for stage, value in seconds.items()},
         "rates": _rates({"units": units["done"]} | extra, seconds.get("total", 0.0)),
     }

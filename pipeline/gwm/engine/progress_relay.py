@@ -11,6 +11,7 @@ from uuid import uuid4
 import ray
 
 from gwm.common.console import Progress
+from gwm.engine.gpu_use import report_from_worker
 from gwm.engine.shared_state import shared_state
 
 SECONDS_BETWEEN_REPORTS = 2.0
@@ -60,9 +61,10 @@ class ProgressRelay:
                 put(0.0, "")
 
     def announce_worker(self) -> None:
-        """Tells the driver, through a shared actor, that Ray has started this worker, which runs a neural network."""
+        """Tells the driver that Ray has started this worker with a neural network, and from now on its GPU's use."""
         with suppress(Exception):
             shared_state().add_worker.remote(self.name)
+        report_from_worker()
 
     def has_worker(self) -> bool:
         """Whether any Ray worker that runs a neural network has reported that it has started."""

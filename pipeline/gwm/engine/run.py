@@ -17,6 +17,7 @@ from gwm.common.placement import ClusterPlacement, StagePlacement, WorkerPlaceme
 from gwm.config import AdaptConfig, DecodeLimits, Device, FrameSelection, TrainTrackingConfig
 from gwm.engine.executor import Executor
 from gwm.engine.failures import unwrap
+from gwm.engine.gpu_use import GPU_USE
 from gwm.engine.job import Job
 from gwm.engine.job_run import JobRun
 from gwm.engine.marking import mark_of
@@ -137,7 +138,11 @@ class Run:
         running = JobRun(job=job, logger=logger, progress=progress, executor=executor, is_main=is_main)
         if is_main:
             logger.set_tags({"gwm.engine": running.engine})
-        with progress:
+        has_gpus = bool(network_stage(job.config)[1].num_gpus)
+        with (
+            progress,
+            GPU_USE.watching(logger.log_metrics, on_ray=executor.on_ray) if has_gpus else nullcontext(),
+        ):
             yield running
 
     def executor(self, workload: Workload, job: Job[Any] | None = None) -> Executor:

@@ -1,6 +1,6 @@
 """A small actor on the driver's machine, in which workers record their progress and count their restarts."""
 
-from collections import Counter, defaultdict
+from collections import Counter, defaultdict, deque
 from functools import cache
 from typing import Any
 
@@ -9,15 +9,18 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 NAME = "gwm-shared-state-"
 """Goes before the ID of a Ray job in the name of its actor."""
+MAX_GPU_SAMPLES = 100_000
+"""The most samples that wait for the driver, which fetches them only during a job."""
 
 
 class SharedState:
-    """A Ray actor that holds which workers have started, their progress, and how often each was restarted."""
+    """A Ray actor that holds which workers have started, their progress and GPU use, and their restarts."""
 
     def __init__(self) -> None:
         self._fractions = defaultdict[str, dict[str, float]](dict)
         self._restarts = Counter[str]()
         self._with_workers = set[str]()
+        self._gpu_samples = deque[Any](maxlen=MAX_GPU_SAMPLES)
 
     def add_worker(self, relay: str) -> None:
         """Notes that a worker that runs a neural network has started in the pipeline pass named `relay`."""
@@ -34,6 +37,16 @@ class SharedState:
     def take_reports(self, relay: str) -> dict[str, float]:
         """Returns and forgets the latest completed fraction of each unit of work."""
         return self._fractions.pop(relay, {})
+
+    def add_gpu_sample(self, sample: object) -> None:
+        """Stores a worker's reading of its GPU, until the driver fetches it."""
+        self._gpu_samples.append(sample)
+
+    def take_gpu_samples(self) -> list[Any]:
+        """Returns and forgets the stored readings."""
+        samples = [*self._gpu_samples]
+        self._gpu_samples.clear()
+        return samples
 
     def count_restart(self, actor_id: str) -> int:
         """Counts a restart of an actor, and returns how many it has had."""

@@ -77,6 +77,11 @@ class JobScope:
             record = read_record(self._output.url) or record
         return not record.has_other_inputs
 
+    @property
+    def has_folder(self) -> bool:
+        """Whether the job names a folder or a pattern, so that names can show which inputs are not its own."""
+        return self._search is not None
+
     def begins_outside(self, chunk: ShardEntry) -> bool:
         """Whether the manifest alone shows that the job's folder or pattern excludes a chunk's first image."""
         search = self._search

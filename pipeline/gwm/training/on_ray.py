@@ -22,6 +22,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from torch.nn import Module
 
 from gwm.engine.failures import MAX_TRAIN_FAILURES
+from gwm.engine.gpu_use import report_from_worker
 from gwm.engine.waiting import Need, saying_what_is_missing
 from gwm.formats.checkpoints import CHECKPOINTS
 from gwm.io import storage
@@ -115,6 +116,7 @@ def train_rank(job: "WorkerJob | ray.ObjectRef[WorkerJob]") -> None:
     """Trains one rank. The index and the initial segmenter come through Ray's object store, once for each machine."""
     fetched = job if isinstance(job, WorkerJob) else ray.get(job)
     fetched.events.put({"placed": True})
+    report_from_worker()
     fetched.train(RayRanks(fetched.events))
 
 

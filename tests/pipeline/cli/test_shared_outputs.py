@@ -290,6 +290,7 @@ def test_a_look_takes_as_many_requests_with_10_000_masks_as_with_10(
         of_new_output = requests_of_a_look()
         delete_states(masks, [job])  # as earlier versions have left an output
         requests.append((of_new_output, requests_of_a_look()))
+    print(f"requests with 10 and with 10,000 masks: {requests}")
     assert requests[0] == requests[1]
     assert min(requests[0]) > 0
 

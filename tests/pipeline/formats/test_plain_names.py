@@ -61,7 +61,8 @@ def released(name: str, photos: Path) -> Path:
     return record.parent
 
 
-@pytest.mark.parametrize("place", ["disk", pytest.param("s3", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("place", ["disk", "s3"])
 def test_namesakes_in_a_folder_and_in_the_one_above_get_their_own_files(
     place: str, photos: Path, request: pytest.FixtureRequest
 ) -> None:
