@@ -99,6 +99,11 @@ class JobMark:
         self._has_finished_work = self._job.has_begun and progress["state"] == "finished"
         self._write(progress=progress)
 
+    def confirm(self) -> None:
+        """Records that the command has succeeded. One that had nothing to do changes no state that is finished."""
+        if any(job.state != "finished" for job in self._earlier):
+            self.begin()
+
     def finish(self) -> None:
         """Marks the job as finished. With its last part, it takes the place of the jobs whose inputs it includes."""
         if not self._job.has_begun:
@@ -255,7 +260,7 @@ def marks_output(command: Command) -> Command:
     def run(config: Any) -> Any:
         with marked(command.__name__, config):
             summary = command(config)
-            cast("JobMark", mark_of(config.output)).begin()  # a command that has nothing to do opens no run
+            cast("JobMark", mark_of(config.output)).confirm()
             return summary
 
     return cast("Command", run)

@@ -1,18 +1,29 @@
-"""Finds the files that earlier versions gave to several inputs, and gives each of these inputs a file of its own."""
+"""Gives the inputs of jobs that share an output their own files, also where earlier versions gave several one."""
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import NamedTuple
 
 from gwm.common.console import counted, printable, say
+from gwm.common.errors import GwmError
 from gwm.config import DecodeLimits
 from gwm.formats import names
 from gwm.formats.dataset import Dataset
-from gwm.formats.manifest import READERS, ShardEntry
-from gwm.formats.plain_names import PlainNames, split_ups, store_table, stored_table
-from gwm.inputs.kinds import suffix_of
-from gwm.inputs.tables import LIST_SUFFIXES, BadListError, read_columns
+from gwm.formats.manifest import READERS, ShardEntry, name_hash
+from gwm.formats.plain_names import (
+    PlainNames,
+    may_reach_outside,
+    reserve_folder,
+    split_ups,
+    store_table,
+    stored_table,
+    top_folder,
+)
+from gwm.inputs.kinds import Source
+from gwm.inputs.search import searched_by
+from gwm.inputs.tables import BadListError, read_columns
 from gwm.io import storage
 from gwm.io.listing import in_order
 
@@ -74,8 +85,16 @@ class OlderNames:
     def table(self) -> PlainNames:
         """Returns the table in which every input keeps its name, except the later ones of a clash."""
         losing = {name for clash in self.clashes() for name in clash.inputs[1:]}
-        every = (name for inputs in self._inputs_by_file.values() for name in inputs)
-        return PlainNames.of((name for name in every if name not in losing), losing)
+        every = [name for inputs in self._inputs_by_file.values() for name in inputs]
+        ups_by_folder = defaultdict(set)
+        for num_ups, path in map(split_ups, every):
+            ups_by_folder[top_folder(path)].add(num_ups)
+        reserved = {
+            name_hash(folder): min(ups) for folder, ups in ups_by_folder.items() if folder and min(ups)
+        }
+        return replace(
+            PlainNames.of((name for name in every if name not in losing), losing), reserved=reserved
+        )
 
     def separate(self) -> None:
         """Deletes the files of all clashes, so that a rerun writes each input's own, and stores the table."""
@@ -97,12 +116,7 @@ class OlderNames:
 
 def _may_have_clashes(masks: Dataset, entries: Sequence[ShardEntry]) -> bool:
     """Whether an older output may have inputs from outside its root: those of other jobs, or of a list."""
-    is_of_list = suffix_of(masks.record.inputs) in LIST_SUFFIXES
-    return (
-        masks.record.has_other_inputs
-        or is_of_list
-        or any(entry.source.startswith("../") for entry in entries)
-    )
+    return may_reach_outside(masks) or any(entry.source.startswith("../") for entry in entries)
 
 
 def older_names(masks: Dataset | None) -> OlderNames | None:
@@ -115,6 +129,26 @@ def separate_names(output: str) -> None:
     """Prepares an older output for a job that writes files which are named after its inputs."""
     if older := older_names(Dataset.found(output)):
         older.separate()
+
+
+def reserve_own_folder(masks: Dataset, spec: str, inputs: Iterable[Source]) -> None:
+    """Lets a job from outside the root have plain paths, such as `day2/` for `../day2`, unless anything has them.
+
+    For a list, the name of its first input gives the folder.
+    """
+    first_name = next((source.name for source in inputs), "") if may_reach_outside(masks) else ""
+    if not (first_name.startswith("../") and stored_table(masks)):
+        return
+    searched = searched_by(spec)
+    num_ups, path = split_ups(f"{storage.path_from(searched[0], masks.root)}/" if searched else first_name)
+    folder = top_folder(path)
+    if not (num_ups and folder):
+        return
+    results = (masks.url, storage.join(masks.url, names.CUTOUTS))
+    places = [storage.join(url, each) for url in results for each in (folder, f"~up{num_ups}/{folder}")]
+    with suppress(GwmError):  # the job may be allowed to read only its own folder
+        if not storage.existing([*places, storage.join(masks.root, folder)]):
+            reserve_folder(masks, name_hash(folder), num_ups)
 
 
 def names_for_export(masks: Dataset) -> PlainNames:

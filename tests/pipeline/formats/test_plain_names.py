@@ -117,10 +117,32 @@ def test_the_files_of_a_released_output_keep_their_names_and_new_inputs_get_othe
     before = {path: (masks / path).read_bytes() for path in sizes_in(masks)}
     (photos / "day1/day2").mkdir()
     Image.new("RGB", (20, 50)).save(photos / "day1/day2/IMG.jpg")
+    Image.new("RGB", (10, 60)).save(photos / "day2/new.jpg")
     segment(photos, masks)
     assert before == {path: (masks / path).read_bytes() for path in before}
     new = {path: size for path, size in sizes_in(masks).items() if path not in before}
-    assert new == {"~up0/day2/IMG.png": (20, 50), "~up1/IMG.png": (24, 36), "~up1/clip.mp4": (32, 32)}
+    assert new == {
+        "day2/new.png": (10, 60),
+        "~up0/day2/IMG.png": (20, 50),
+        "~up1/IMG.png": (24, 36),
+        "~up1/clip.mp4": (32, 32),
+    }
+
+
+@pytest.mark.parametrize("order", ["sibling first", "subfolder first"])
+def test_a_sibling_folder_has_its_plain_name_unless_a_subfolder_had_it(order: str, photos: Path) -> None:
+    masks = photos.with_name("masks")
+    (photos / "day1/clip.mp4").unlink()
+    segment(photos / "day1", masks)
+    if order == "sibling first":
+        segment(photos / "day2", masks)
+    (photos / "day1/day2").mkdir()
+    Image.new("RGB", (20, 50)).save(photos / "day1/day2/IMG.jpg")
+    for folder in ("day2", "day1"):
+        segment(photos / folder, masks)
+    sibling, subfolder = ("day2", "~up0/day2") if order == "sibling first" else ("~up1/day2", "day2")
+    expected = {"IMG.png": (40, 30), f"{sibling}/IMG.png": (32, 32), f"{subfolder}/IMG.png": (20, 50)}
+    assert sizes_in(masks) == sizes_in(masks / "cutouts") == expected
 
 
 @pytest.mark.parametrize("kept", [[], ["../a.jpg", "../../b/a.jpg"], ["a.jpg", "../b/a.jpg"]])
