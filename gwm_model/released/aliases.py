@@ -217,7 +217,10 @@ NAMES = {
         "open_job": "gwm.released:open_training_job",
         **_moved("gwm.released", "finished"),
     },
-    "gwm.io.storage": _moved("gwm.io.config_paths", "PLACES absolute_weights with_absolute_paths"),
+    "gwm.io.storage": {
+        **_moved("gwm.io.config_paths", "PLACES absolute_weights with_absolute_paths"),
+        **_moved("gwm.inputs.patterns", "glob_matcher"),
+    },
     "gwm.common.local_ray": _moved("gwm.released", "can_start"),
     "gwm.formats.dataset": {
         "Dataset.description": "gwm.released:description",
@@ -303,7 +306,9 @@ NAMES = {
     "gwm.resume.to_do": _moved("gwm.resume.lost_files", "LostFiles lost_files"),
     "gwm.engine.workers": {
         **_moved("gwm.engine.feed", "MAX_PAGE_INPUTS PAGE_BYTES SECONDS_BETWEEN_LOOKS"),
-        **_moved("gwm.released", "needs_no_ray"),
+        **_moved("gwm.engine.pools", "SHARE_OF_OTHER_STAGES WORKER_BYTES"),
+        **_moved("gwm.released", "actor_pool needs_no_ray"),
+        "DeviceWorker.do": "gwm.released:do_unit",
         **_moved("gwm.engine.device_faults", "DEVICE_ERRORS DEVICE_WORDS OWN_SHARE is_too_large"),
     },
     "gwm.engine.ray_start": _moved("gwm.released", "patience_s"),

@@ -93,7 +93,7 @@ class Pool:
         if self.place.num_actors is not None:
             return Share(num_workers=self.place.num_actors)
         cluster = _cluster()
-        pools = sorted({self.key, *_running_pools()}) if self.key else [self.key]
+        pools: list[str] = sorted({self.key, *_running_pools()}) if self.key else [self.key]
         on_gpus = [key for key in pools if " GPU " in key]
         rivals = on_gpus if self.key in on_gpus else pools
         num_workers = max(1, len(range(rivals.index(self.key), self._room(cluster), len(rivals))))

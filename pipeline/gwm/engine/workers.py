@@ -221,7 +221,7 @@ class DeviceWorker:
             if not is_fault_of_device(error):
                 raise  # else the first unit tries again
 
-    def do(self, units: Sequence[object]) -> list[object]:
+    def do_all(self, units: Sequence[object]) -> list[object]:
         """Runs the stage on a task's units of work; returns each result, or `Postponed` where the device fails.
 
         A new process repeats the whole task. So only a process that has done an earlier task restarts within one.
@@ -302,7 +302,7 @@ class _NetworkWorker(DeviceWorker):
         units = pickle.loads(row["units"])  # noqa: S301
         num_computed = sum(not isinstance(unit, Ended) for unit in units)
         with self._relay.sending() as has_sent:
-            made = self.do(units)
+            made = self.do_all(units)
         add_seconds(made, WAITING, 0.0 if self._idle_since_s is None else began_s - self._idle_since_s)
         self._idle_since_s = time.monotonic()
         result = _row(made, row, has_reported=has_sent())

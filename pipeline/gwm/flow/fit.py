@@ -69,7 +69,7 @@ class _Pair:
         self._first, self._second = (
             np.asarray(cv2.GaussianBlur(grey.astype(np.float32), (0, 0), BLUR_PX)) for grey in greys
         )
-        self._grid = np.dstack(np.indices(size, np.float32)[::-1])
+        self._grid = np.dstack([*np.indices(size, np.float32)[::-1]])
         self._greys = greys
         change = self._differences(self._second)
         self.has_changed = change > 0

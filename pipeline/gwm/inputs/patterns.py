@@ -94,6 +94,11 @@ def _expanded(pattern: str) -> Iterator[str]:
         yield from _expanded(f"{pattern[: found.start()]}{middle}{pattern[found.end() :]}")
 
 
+def glob_matcher(pattern: str) -> Callable[[str], object]:
+    """Returns a function that tests a relative path against a glob pattern with `*`, `?`, `[...]` and `**`."""
+    return re.compile(glob_translate(pattern)).fullmatch
+
+
 @cache
 def matcher(pattern: str) -> Callable[[str], object]:
     """Returns a function that tells whether a path below the pattern's folder matches it.
@@ -102,7 +107,7 @@ def matcher(pattern: str) -> Callable[[str], object]:
     """
     texts = expand_braces(pattern)
     plain = {text for text in texts if not WILDCARD.search(text)}
-    globs = [re.compile(glob_translate(text)).fullmatch for text in texts if text not in plain]
+    globs = [glob_matcher(text) for text in texts if text not in plain]
     names = {name for text in {pattern, *texts} - plain for name in text.split("/")}
     special_names = {name for name in names if "[" in name or BRACES.search(name)}
 

@@ -16,7 +16,7 @@ import pyarrow.parquet as pq
 from gwm.commands import segment
 from gwm.commands.segment_plan import plan_segment
 from gwm.common.local_ray import is_running
-from gwm.common.placement import ClusterPlacement
+from gwm.common.placement import ClusterPlacement, StagePlacement
 from gwm.config import AdaptConfig, DecodeLimits, PrepareConfig, SegmentConfig
 from gwm.engine.executor import Executor, Stages, with_retries
 from gwm.engine.job import Job
@@ -144,6 +144,19 @@ def can_start(at: ClusterPlacement) -> bool:
 def needs_no_ray(place: ClusterPlacement) -> bool:
     """Whether a small job would run in this process."""
     return not uses_ray(Workload.of(()), place)
+
+
+def actor_pool(place: StagePlacement, *, is_shared: bool = True) -> dict[str, Any]:
+    """Returns the keyword arguments of Dataset.map for a stage that holds a model."""
+    from gwm.engine.pools import Pool  # it imports Ray
+
+    return Pool.of(place, shares_gpus=is_shared).options()
+
+
+def do_unit(self: Any, unit: object) -> object:
+    """Runs a `DeviceWorker`'s stage on one unit of work."""
+    (result,) = self.do_all([unit])
+    return result
 
 
 def is_little(sources: Iterable[Source], place: ClusterPlacement) -> bool:

@@ -189,8 +189,8 @@ def test_a_unit_that_fails_in_a_shared_task_restarts_its_worker_only_once(
     old, new = (
         workers.DeviceWorker(FailsOnTwo(), "cpu", 1, {"num_workers": 1, "shares_gpu": 0}, {}) for _ in "12"
     )
-    assert old.do([0]) == [0]
+    assert old.do_all([0]) == [0]
     with pytest.raises(SystemExit):
-        old.do([1, 2, 3])
-    first, second, third = new.do([1, 2, 3])
+        old.do_all([1, 2, 3])
+    first, second, third = new.do_all([1, 2, 3])
     assert (first, type(second), third) == (1, Postponed, 3)
