@@ -292,6 +292,8 @@ def _fits(recorded: int, size_bytes: int | None) -> bool:
 
 
 def _as_kept(sizes: Sequence[int | None]) -> npt.NDArray[np.uint32]:
+    if None not in sizes:
+        return (np.array(sizes, np.int64) % ANY_SIZE).astype(np.uint32)
     return np.array([ANY_SIZE if size is None else size % ANY_SIZE for size in sizes], np.uint32)
 
 

@@ -56,6 +56,8 @@ ROWS_AT_ONCE, BYTES_AT_ONCE = 2**12, 2**20
 SMALL_PART_BYTES = 2**20
 """Manifest parts below this size are read whole and in parallel; larger ones are streamed."""
 
+_NAME_HASH = hashlib.blake2b(digest_size=8)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ShardEntry:
@@ -190,7 +192,9 @@ def sorted_digest(sizes: Iterable[tuple[str, int]]) -> str:
 
 def name_digest(name: str) -> bytes:
     """Returns a 64-bit hash of an input's name. It must never change between versions."""
-    return hashlib.blake2b(name.encode("utf-8", "replace"), digest_size=8).digest()
+    hashed = _NAME_HASH.copy()  # a third quicker than making a new one
+    hashed.update(name.encode("utf-8", "replace"))
+    return hashed.digest()
 
 
 def name_hash(name: str) -> int:

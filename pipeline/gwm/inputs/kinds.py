@@ -5,7 +5,7 @@ import re
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
-from gwm.io.listing import Files
+from gwm.io.listing import SEPARATOR, Files
 from gwm_model.image_io.decoding import HEIF_MARK
 
 Kind = Literal["video", "frames", "image", "archive"]
@@ -138,9 +138,14 @@ def suffix_of(url: str) -> str:
 
 def suffixes_of(files: Files) -> list[str]:
     """Returns the `suffix_of` of each file, looking only once at each distinct ending where that decides it."""
+    if not files or is_web(files.urls[0]) or files.mention("/.", "#"):
+        return [*map(suffix_of, files.urls)]
+    first = suffix_of(files.urls[0])
+    if first in KINDS and files.count(first + SEPARATOR) == len(files):
+        return [first] * len(files)
     endings = [url[url.rfind(".") :] for url in files.urls]
     suffixes = {ending: suffix_of(f"a{ending}") for ending in {*endings}}
-    if ".gz" in suffixes.values() or files.mention("/.", "#") or any(map(is_web, files.urls[:1])):
+    if ".gz" in suffixes.values():
         return [*map(suffix_of, files.urls)]
     return [*map(suffixes.__getitem__, endings)]
 

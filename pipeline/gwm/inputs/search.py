@@ -357,7 +357,7 @@ class Search:
             page, kinds = page.where(is_kept), [*compress(kinds, is_kept)]
         stop = 0
         for (folder, kind), run in groupby(zip(page.folders, kinds, strict=True)):
-            first, stop = stop, stop + len([*run])
+            first, stop = stop, stop + sum(1 for _ in run)
             yield folder, kind, page[first:stop]
 
     def _stills(self, files: Files, start: int) -> Iterator[StillImages]:

@@ -77,6 +77,10 @@ class Files:
         """Whether any URL has one of these texts. Each URL ends with SEPARATOR."""
         return any(text in self._all_urls for text in texts)
 
+    def count(self, text: str) -> int:
+        """How often a text occurs in the URLs, as in `mention`."""
+        return self._all_urls.count(text)
+
     @cached_property
     def _all_urls(self) -> str:
         return SEPARATOR.join(self.urls) + SEPARATOR
@@ -89,6 +93,10 @@ class Files:
     @cached_property
     def folders(self) -> list[str]:
         """The URL of each file's folder."""
+        first = self.urls[0].rpartition("/")[0] if self.urls else ""
+        are_all_below = self.count(f"{SEPARATOR}{first}/") == len(self) - 1
+        if are_all_below and self.count("/") == len(self) * (first.count("/") + 1):
+            return [first] * len(self)
         return [url.rpartition("/")[0] for url in self.urls]
 
 
