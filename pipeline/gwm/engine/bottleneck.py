@@ -17,10 +17,11 @@ _MORE_REQUESTS = "lower placement.{stage}.num_cpus, so that more requests to the
 _IN_PARTS = "split a job of gwm prepare or gwm segment with part=1/2 and part=2/2"
 ADVICE = {
     "driver": f"raise chunk_images of gwm segment or decode.clip_frames of gwm prepare, or {_IN_PARTS}",
-    "listing": f"name the inputs in a list or pack them into tars, or {_IN_PARTS}",
+    "listing": "pack the inputs into tars",
     "decode_clip": f"{_MORE_CPUS}; smaller videos with more keyframes decode faster",
     "load_chunk": _MORE_CPUS,
     "refine_masks": f"{_MORE_CPUS}; refine.method=none skips this stage's work",
+    "write_mask_shard": f"{_MORE_REQUESTS}; it shares its task with refine_masks, whose num_cpus count too",
     "data": "raise placement.train_worker.num_cpus, and cache.max_bytes if frames are read more than once",
 }
 """The advice for each bottleneck. Any stage that is not listed is assumed to wait for storage."""

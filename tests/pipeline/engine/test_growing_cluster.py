@@ -101,7 +101,7 @@ def test_a_worker_needs_its_cpus_and_gpus_on_one_machine() -> None:
             "placement.write_mask_shard.num_cpus",
         ),
         ({"waiting": 300}, {"cpu_s": 95}, "driver", "raise chunk_images"),
-        ({"waiting": 300}, {"cpu_s": 95, "listing_s": 99}, "listing", "in a list"),
+        ({"waiting": 300}, {"cpu_s": 95, "listing_s": 99}, "listing", "into tars"),
     ],
 )
 def test_the_bottleneck_is_named_with_the_option_to_change(
