@@ -19,10 +19,11 @@ PRINTED_BY: Mapping[str, tuple[str, ...]] = {
     "cli/": (*CONFIGS,),
     "cli/dry_run.py": ("prepare",),
     "cli/final_summary.py min_quality min_object_score min_confidence": ("export",),
-    "cli/final_summary.py prune decode.skip_noai": ("prepare", "segment"),
+    "cli/final_summary.py prune decode.skip_noai max_failed_share": ("prepare", "segment"),
     "cli/final_summary.py model write_objects": ("segment",),
     "commands/prepare.py": ("prepare",),
     "cli/jobs.py tracking.uri": (*JOBS, "train", "evaluate"),
+    "cli/unfinished.py part": (),  # it names the job that writes an input, with its command
     "commands/segment": ("segment",),
     "commands/train.py": ("train",),
     "common/": (*JOBS, "train", "evaluate"),

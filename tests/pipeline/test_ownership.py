@@ -203,7 +203,7 @@ def test_few_listings_find_the_taken_names_in_a_large_folder() -> None:
 
     def request(Bucket: str, Prefix: str) -> dict[str, Any]:
         prefixes.append(Prefix)
-        found = [{"Key": key} for key in keys if key.startswith(Prefix)]
+        found = [{"Key": key, "Size": 1} for key in keys if key.startswith(Prefix)]
         return {"Contents": found[:1000], "IsTruncated": len(found) > 1000}
 
     wanted = [f"masks/{number:06d}.png" for number in range(49_900, 50_156)]

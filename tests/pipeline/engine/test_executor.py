@@ -166,7 +166,8 @@ def test_large_videos_are_planned_side_by_side(monkeypatch: pytest.MonkeyPatch) 
     with Feed.of(iter(some_inputs())) as given:
         for row in (row for dataset in given.datasets() for row in dataset.iter_rows()):
             pages.append(pickle.loads(row["units"]))
-            given.note_result(row["position"])
+            for _ in pages[-1]:  # each input gives a result
+                given.note_result(row["position"])
     assert [each for page in pages for each in page] == some_inputs()
     assert [len(page) for page in pages] == [1, 1, 2, 4, 8, 16, 32, 64, 64, 9, 1, 1, 1, 64, 1, 1]
 
