@@ -9,7 +9,7 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from ray.data import DataContext, ExecutionResources
+from ray.data import DataContext
 from ray.data._internal.actor_autoscaler import ActorPoolScalingRequest
 from ray.data._internal.execution.backpressure_policy import BackpressurePolicy
 from ray.data._internal.execution.execution_callback import ExecutionCallback
@@ -48,8 +48,7 @@ class _Resizer(BackpressurePolicy):
 
     def total_resources(self) -> Any:
         """Returns the resources that Ray divides among the dataset's stages."""
-        resources = self._share.resources
-        return ExecutionResources.from_resource_dict(resources) if resources else self._rays_total()
+        return self._rays_total().copy(**self._share.resources)
 
     def can_add_input(self, op: Any) -> bool:
         """Whether a stage may start a task. While a pool is too large, it gets fewer tasks than it has workers."""

@@ -8,7 +8,7 @@ import math
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import ray
@@ -37,8 +37,8 @@ class Share:
     """The part of a cluster that a job may use now."""
 
     num_workers: int
-    resources: dict[str, float] | None = None
-    """The resources for all its stages, as Ray names them; None if it has the cluster to itself."""
+    resources: dict[str, float] = field(default_factory=dict)
+    """The budget of all its stages, by the names of Ray Data's ExecutionResources. Ray decides those that it lacks."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -97,12 +97,16 @@ class Pool:
         on_gpus = [key for key in pools if " GPU " in key]
         rivals = on_gpus if self.key in on_gpus else pools
         num_workers = max(1, len(range(rivals.index(self.key), self._room(cluster), len(rivals))))
-        if len(pools) == 1:
-            return Share(num_workers=num_workers)
-        resources = {name: amount / len(pools) for name, amount in cluster.items()}
-        return Share(
-            num_workers=num_workers, resources=resources | {"GPU": num_workers * (self.place.num_gpus or 0)}
-        )
+        # Even for a job that is alone: Ray keeps the CPUs and GPUs of a killed job reserved for three minutes.
+        resources = {
+            "cpu": cluster.get("CPU", 0.0) / len(pools),
+            "gpu": num_workers * (self.place.num_gpus or 0),
+        }
+        if len(pools) > 1:
+            resources |= {
+                name: cluster.get(name, 0.0) / len(pools) for name in ("memory", "object_store_memory")
+            }
+        return Share(num_workers=num_workers, resources=resources)
 
     def _room(self, cluster: dict[str, float]) -> int:
         """Returns the number of workers that fill the cluster."""

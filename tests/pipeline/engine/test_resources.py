@@ -153,7 +153,7 @@ def test_a_worker_has_a_gpu_for_itself_once_one_has_failed(machines: Claim) -> N
 @pytest.mark.parametrize(
     ("devices", "num_workers", "num_cpus"),
     [
-        (["GPU"], [4], None),
+        (["GPU"], [4], 24),
         (["GPU"] * 3, [2, 1, 1], 8),
         (["GPU"] * 6, [1] * 6, 4),
         (["CPU", "GPU"], [12, 4], 12),
@@ -162,7 +162,7 @@ def test_a_worker_has_a_gpu_for_itself_once_one_has_failed(machines: Claim) -> N
 def test_the_jobs_of_a_cluster_have_equal_shares(
     devices: list[str],
     num_workers: list[int],
-    num_cpus: int | None,
+    num_cpus: int,
     machines: Claim,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -172,7 +172,7 @@ def test_the_jobs_of_a_cluster_have_equal_shares(
     pools = (Pool.of(StagePlacement(num_gpus=float(device == "GPU"))) for device in devices)
     shares = [replace(pool, key=key).share() for pool, key in zip(pools, keys, strict=True)]
     assert [share.num_workers for share in shares] == num_workers
-    assert {share.resources and share.resources["CPU"] for share in shares} == {num_cpus}
+    assert {share.resources["cpu"] for share in shares} == {num_cpus}
 
 
 @pytest.mark.parametrize("first", [0, 1, 2, 16])
