@@ -2,7 +2,7 @@
 
     python infra/benchmarks/more_video.py WORK DAVIS2016 SegTrackv2
 
-It writes WORK/more-video.md and WORK/more-video.png. Only gwm's commands run, with the configs of conf/paper/cpu, so an
+It prints a table, and draws WORK/more-video.png. Only gwm's commands run, with the configs of conf/paper/cpu, so an
 interrupted run resumes. J is label-free and without refinement.
 """
 
@@ -34,8 +34,13 @@ LEFT_OUT = ("blackswan", "paragliding", "zebrafish-larvae")
 TRAININGS = {
     "8 of DAVIS's training videos": ("davis-8",),
     "all of those": ("davis",),
-    "with SegTrack, and static cameras and other footage": ("davis", "segtrack", "others"),
-    "with clips of actors and fish": ("davis", "segtrack", "others", "actors", "fish"),
+    "with SegTrack, clips of actors and fish, and other footage": (
+        "davis",
+        "segtrack",
+        "others",
+        "actors",
+        "fish",
+    ),
 }
 """The groups of videos that each row trains on."""
 
@@ -177,7 +182,6 @@ def main() -> None:
     arguments = parser.parse_args()
     work = arguments.work.resolve()
     rows = list(measure(work, arguments.davis, arguments.segtrack.resolve()))
-    (work / "more-video.md").write_text(table(rows))
     plot(rows, work / "more-video.png")
     print(table(rows))
 

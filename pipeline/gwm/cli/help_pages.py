@@ -133,7 +133,8 @@ GPU computes hundreds a second. Rerun the command to resume or to add videos.
 
 Common options:
   max_frames=160000       the frame budget, which is spread over the videos;
-                          by default, gwm train reads no more than this
+                          by default, gwm train reads no more than this, and
+                          the paper's model needs about four for each video
   device=cpu              use CPUs even if there is a GPU
   retry_quarantined=true  retry the inputs that failed
 """
