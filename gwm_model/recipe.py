@@ -1,6 +1,6 @@
 """How the size, the optimiser and the steps of the paper's small head follow the amount of video.
 
-With few videos, a large head learns the flow's mistakes. With many, a small one cannot hold all their objects.
+With few videos, a large head learns the flow's mistakes. With many, a small one may not hold all their objects.
 paper.md has the measurements.
 """
 
