@@ -16,6 +16,7 @@ MAX_WIDENING = 8
 MAX_STEPS = 20_000
 """The paper's number of steps."""
 CHANNEL_MULTIPLE = 8
+"""Numbers of channels are rounded to a multiple of this."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

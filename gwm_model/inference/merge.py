@@ -271,13 +271,17 @@ def _border_evidence(probability: Float[Tensor, "B H W"]) -> Float[Tensor, "B 3"
 
 def border_share(masks: Float[Tensor, "B K H W"]) -> Float[Tensor, "B K"]:
     """Returns each region's mean probability along the image border, in float64."""
-    return torch.cat([strip.flatten(2) for strip in _border_strips(masks)], dim=2).double().mean(2)
+    return _mean_over_strips(*_border_strips(masks))
 
 
 def _upper_border_share(masks: Float[Tensor, "B K H W"]) -> Float[Tensor, "B K"]:
     """Returns each region's mean probability along the top edge and the upper halves of both sides, in float64."""
     top, _, left, right = _border_strips(masks[:, :, : (masks.shape[2] + 1) // 2])
-    return torch.cat([strip.flatten(2) for strip in (top, left, right)], dim=2).double().mean(2)
+    return _mean_over_strips(top, left, right)
+
+
+def _mean_over_strips(*strips: Tensor) -> Float[Tensor, "B K"]:
+    return torch.cat([strip.flatten(2) for strip in strips], dim=2).double().mean(2)
 
 
 def _border_strips(maps: Float[Tensor, "*B H W"]) -> tuple[Tensor, ...]:

@@ -8,6 +8,7 @@ import numpy as np
 from jaxtyping import Float, Int, UInt
 
 TINY = np.float32(1e-30)
+"""Stands in for zero where the differences of two regions are divided."""
 
 
 class LabelRuns(NamedTuple):

@@ -12,12 +12,11 @@ from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import FOLDER, name_digest
 from gwm.formats.names import video_folder
+from gwm.formats.output_kinds import EXPORT_LIST
 from gwm.inputs.files import present
 from gwm.inputs.kinds import Source
 from gwm.io import storage
 
-EXPORT_LIST = ".gwm_export"
-"""The file in an export's folder that has the checksum of each exported file, by its name."""
 STAMPS_FOLDER = "checked-flow-files"
 """The manifest's folder with the stamp of each input's flow files, named by the digest of the input's name."""
 

@@ -9,7 +9,7 @@ from gwm.formats.job_states import PROGRESS_FILE, read_progress, recorded_states
 from gwm.io import storage
 
 EXPORT_LIST = ".gwm_export"
-"""The hidden list of an export's files, which makes a folder an export."""
+"""The hidden file that makes a folder an export. It has the checksum of each exported file, by its name."""
 KINDS = {
     "prepare": "flow",
     "segment": "masks",

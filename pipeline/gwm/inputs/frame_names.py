@@ -10,6 +10,7 @@ from gwm.inputs.kinds import FRAME_SUFFIXES, IMAGE_SUFFIXES, suffix_of
 from gwm.io.listing import SEPARATOR
 
 TO_ZEROS = str.maketrans("123456789", "0" * 9)
+"""The table with which `str.translate` turns each digit into 0."""
 NUMBER = re.compile(r"(\d+)")
 UNIX_TIME = re.compile(r"(?<!\d)(\d{10})\.(\d{1,9})(?!\d)")
 """Matches a Unix time with a fraction in a file name, where .5 must sort after .25."""

@@ -13,7 +13,9 @@ from gwm_model.images import anchor_positions
 SAMPLE = "sample"
 """The folder of these frames in the demo's output."""
 NUM_SAMPLED = 32
+"""The sample has at most this many frames."""
 MAX_NAME_LENGTH = 40
+"""A frame's file name has at most this many characters of its video's name."""
 
 
 class FlowFrame(NamedTuple):
