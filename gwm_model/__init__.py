@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from gwm_model.detector.decoding.merging import objects_from_graph
     from gwm_model.flow.estimator import load_flow_estimator
     from gwm_model.flow.motion import fit_motion
+    from gwm_model.flow.own_network import FlowModule
     from gwm_model.inference.merge import choose_foreground, merge_regions
     from gwm_model.inference.object_finder import ObjectFinder, load_object_finder, read_image
     from gwm_model.inference.postprocess import Prediction, postprocess
@@ -34,6 +35,7 @@ IMPORTED_BY_PID = os.getpid()
 """The id of the process that imported this package; a process with another id inherited it through a fork."""
 
 __all__ = [
+    "FlowModule",
     "ObjectFinder",
     "Prediction",
     "Segmenter",
@@ -54,6 +56,7 @@ _MODULES = {
     "detector.decoding.merging": ("objects_from_graph",),
     "inference.merge": ("choose_foreground", "merge_regions"),
     "flow.motion": ("fit_motion",),
+    "flow.own_network": ("FlowModule",),
     "inference.object_finder": ("ObjectFinder", "load_object_finder", "read_image"),
     "learning.objective": ("motion_loss",),
     "flow.estimator": ("load_flow_estimator",),

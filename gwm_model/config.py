@@ -1,6 +1,7 @@
 """The method's configs: frozen dataclasses, importable without torch so that a command line can read them at once."""
 
 import math
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from importlib.util import find_spec
@@ -23,6 +24,9 @@ RefineStep = Literal["crop_refinement", "colour_cut", "remove_specks", "remove_f
 NewerEstimator = Literal["neuflow2", "rpknet", "sea_raft_s", "dpflow", "waft_dav2_a2"]
 """Optical flow networks of the package ptlflow, under its names."""
 FlowNetwork = Literal["raft_large", "raft_small", NewerEstimator]
+ESTIMATORS: tuple[str, ...] = (*get_args(FlowNetwork), "dis")
+IMPORT_PATH = re.compile(r"\w+(\.\w+)*:\w+(\.\w+)*")
+"""The form of `package.module:name`."""
 
 MIN_CONFIDENCE = 0.3
 """The default lowest confidence of an object. On new scenes, it balances missed and false objects."""
@@ -62,8 +66,9 @@ def unless_auto(value: T | Literal["auto"], otherwise: T) -> T:
 class FlowEstimatorConfig:
     """The optical flow estimator, with its weights, iterations and precision."""
 
-    estimator: Literal[FlowNetwork, "dis"] = "raft_large"
-    """RAFT, OpenCV's `dis`, or a newer network of the package ptlflow."""
+    estimator: Literal[FlowNetwork, "dis"] | str = "raft_large"
+    """RAFT, OpenCV's `dis`, a newer network of the package ptlflow, or `package.module:name` for a function that
+    returns a network of your own."""
     weights: str = "pretrained"
     """`pretrained`, a torchvision weights name, or a path or URL to a checkpoint; unused by `dis`."""
     iterations: int = 12
@@ -73,12 +78,25 @@ class FlowEstimatorConfig:
 
     def __post_init__(self) -> None:
         at_least(1, iterations=self.iterations)
+        require(
+            self.estimator in ESTIMATORS or self.is_own_network,
+            f"estimator must be {', '.join(ESTIMATORS)} or a package.module:name, not {self.estimator}",
+        )
+        require(
+            not self.estimator.startswith("__main__:"),
+            "estimator must name a module that workers can import, and so not __main__",
+        )
         installed = self.estimator not in get_args(NewerEstimator) or find_spec("ptlflow") is not None
         require(
             installed,
             f"estimator={self.estimator} needs ptlflow: pip install einops jsonargparse 'lightning<2.7' loguru && "
             "pip install --no-deps ptlflow",
         )
+
+    @property
+    def is_own_network(self) -> bool:
+        """Whether `estimator` is the import path of a user's network."""
+        return IMPORT_PATH.fullmatch(self.estimator) is not None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,4 +1,8 @@
-"""Formats exceptions for use inside error messages."""
+"""Errors that callers must recognise without importing torch, and the text of errors inside messages."""
+
+
+class OwnNetworkError(Exception):
+    """A user's flow network cannot be imported or made, fails, or returns no flow. Its message is one clause."""
 
 
 def first_line(error: BaseException) -> str:

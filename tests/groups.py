@@ -13,14 +13,16 @@ SLOW_GROUPS = {
         *("pipeline/test_hostile", "pipeline/test_surroundings.py"),
     ),
     "cluster": (
+        "infra/test_examples.py",
         "pipeline/cli/",
         "pipeline/engine/test_growing_cluster.py",
         "pipeline/engine/test_shared_cluster.py",
+        "pipeline/flow/test_own_network.py",
         "pipeline/test_growing_bucket.py",
     ),
     "formats": (
         *("pipeline/flow/", "pipeline/formats/", "pipeline/inputs/", "pipeline/labels/"),
-        *("pipeline/masks/", "pipeline/media/"),
+        *("pipeline/library/", "pipeline/masks/", "pipeline/media/"),
         *("pipeline/report/", "pipeline/resume/", "pipeline/roi/", "pipeline/commands/test_segment.py"),
         *("pipeline/test_released", "pipeline/test_sequences.py", "gwm_model/released/"),
     ),

@@ -46,7 +46,7 @@ REVIEWED = {
     PROJECT / "gwm_model/released/aliases.py": "one table of former names",
 }
 MAX_FUNCTION_LINES = 60
-MAX_ENTRIES_OF_GWM = 19
+MAX_ENTRIES_OF_GWM = 20
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 

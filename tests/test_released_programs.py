@@ -18,10 +18,14 @@ import numpy as np
 import pytest
 import torch
 
+import gwm
+import gwm_model
 from gwm_model import load_object_finder, read_image
 from gwm_model.config import RefineConfig
+from gwm_model.released import aliases
 
 TESTS = Path(__file__).parent
+NUM_INTERNAL_ALIASES = 520
 RELEASES = {"fb2ae98": TESTS / "released", "ff6732b": TESTS / "released-ff6732b"}
 
 
@@ -57,6 +61,14 @@ def test_every_module_imports_with_its_names_and_signatures(
     lines = [line.split() for line in (RELEASES[release] / "api.txt").read_text().splitlines()]
     assert len([import_module(module) for module, *_ in lines]) > 130
     assert not [said for module, *entries in lines for entry in entries if (said := problem(module, entry))]
+
+
+def test_only_public_names_get_new_aliases() -> None:
+    former = [*aliases.MODULES]
+    for table in (aliases.NAMES, aliases.ARGUMENTS):
+        former += [name for names in table.values() for name in names]
+    public = {*gwm.__all__, *gwm_model.__all__}
+    assert sum(name.partition(".")[0] not in public for name in former) == NUM_INTERNAL_ALIASES
 
 
 def test_former_imports_work_as_the_first_lines_of_a_program() -> None:

@@ -1,14 +1,14 @@
 """Optical flow between the frames of a clip, for several frame gaps at once."""
 
 from collections.abc import Iterator, Sequence
-from typing import Any, Literal, Protocol
+from typing import Any, Literal, Protocol, cast
 
 import cv2
 import torch
 from jaxtyping import Float, UInt8
 from torch import Tensor
 
-from gwm_model.config import FlowNetwork, Precision
+from gwm_model.config import IMPORT_PATH, FlowNetwork, NewerEstimator, Precision
 from gwm_model.pickling import sent_by_value
 
 Pair = tuple[int, int]
@@ -112,7 +112,7 @@ class DisFlow:
 
 
 def load_flow_estimator(
-    name: Literal[FlowNetwork, "dis"],
+    name: Literal[FlowNetwork, "dis"] | str,
     weights: str = "pretrained",
     iterations: int = 12,
     device: str = "cpu",
@@ -122,6 +122,7 @@ def load_flow_estimator(
 ) -> FlowEstimator:
     """Loads the named flow estimator; `dis` runs on the CPU and ignores every other argument.
 
+    `name` may be the `package.module:name` of a function that takes `weights`, and returns a `FlowModule`.
     `weights`: `pretrained`, a torchvision weights name, or a path or an http(s) URL to a torchvision or an
     original (princeton-vl) checkpoint; newer networks take those of ptlflow. `iterations`: RAFT's updates.
     `pairs_per_batch`: bounds memory; by default 8, and 64 on a GPU, which is not busy with fewer.
@@ -133,11 +134,16 @@ def load_flow_estimator(
         pairs_per_batch = CPU_PAIRS if torch.device(device).type == "cpu" else GPU_PAIRS
     options: dict[str, Any] = {"device": device, "precision": precision, "pairs_per_batch": pairs_per_batch}
     # torchvision and ptlflow take seconds to import.
-    if name != "raft_large" and name != "raft_small":
+    if IMPORT_PATH.fullmatch(name):
+        from gwm_model.flow.own_network import OwnFlow
+
+        return FlowEstimator(OwnFlow(name, weights, **options))
+    if name not in ("raft_large", "raft_small"):
         from gwm_model.flow.ptlflow_networks import NewerFlow
 
-        return FlowEstimator(NewerFlow(name, weights, **options))
+        return FlowEstimator(NewerFlow(cast("NewerEstimator", name), weights, **options))
     from gwm_model.flow.raft import Raft
-    from gwm_model.flow.raft_weights import load_raft_network
+    from gwm_model.flow.raft_weights import RaftName, load_raft_network
 
-    return FlowEstimator(Raft(load_raft_network(name, weights), iterations=iterations, **options))
+    network = load_raft_network(cast("RaftName", name), weights)
+    return FlowEstimator(Raft(network, iterations=iterations, **options))

@@ -159,5 +159,5 @@ def weights_sha256(network: nn.Module) -> str:
     for key, value in sorted(network.state_dict().items()):
         if not key.endswith("num_batches_tracked"):
             digest.update(key.encode())
-            digest.update(value.detach().cpu().contiguous().numpy().tobytes())
+            digest.update(value.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().tobytes())
     return digest.hexdigest()

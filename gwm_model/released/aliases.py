@@ -1,4 +1,8 @@
-"""Every released name that has moved or changed, and its name today. gwm itself uses none of the former ones."""
+"""Released names that have moved or changed, and their names today. gwm itself uses none of the former ones.
+
+The table is frozen: all that it has keeps working, so an entry follows its name when that moves again. Only the names
+of `gwm.__all__` and `gwm_model.__all__` get new entries.
+"""
 
 MOVED = {
     ("gwm", "gwm.engine"): "job planning run stage",
@@ -93,6 +97,7 @@ MOVED = {
 
 MODULES = {
     **{f"{old}.{name}": f"{new}.{name}" for (old, new), names in MOVED.items() for name in names.split()},
+    "gwm.cli.from_python": "gwm.library.commands",
     "gwm.cli.last_words": "gwm.cli.final_summary",
     "gwm.common.missing_packages": "gwm.common.errors",
     "gwm.datasets.ledger": "gwm.formats.manifest",

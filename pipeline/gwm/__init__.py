@@ -1,8 +1,11 @@
 """What programs use of gwm: the functions below, `AddMasks`, the names of `gwm_model`, and readers of flow.
 
     import gwm
-    gwm.segment("photos", "masks")                          # as `gwm segment` does
-    gwm.load("masks/model")("photo.jpg").cutout()           # an image of Pillow
+    gwm.prepare("videos", "flow")                           # as the commands of these names do
+    gwm.train("flow", "model")
+    gwm.segment("photos", "masks", model="model")
+    gwm.read_flow("flow"), gwm.read_masks("masks")          # Ray datasets
+    gwm.load("model")("photo.jpg").cutout()                 # an image of Pillow
     gwm.events("watched"), gwm.tracks("watched")            # Arrow tables
 
 Each name is imported when it is first used, because torch takes seconds.
@@ -15,12 +18,15 @@ import gwm_model
 from gwm.common import console as _console  # noqa: F401  sets up the logger before a program changes it
 
 if TYPE_CHECKING:
-    from gwm.cli.from_python import events, segment, tracks
     from gwm.common.errors import GwmError
     from gwm.extras.serve.add_masks import AddMasks
     from gwm.extras.serve.finder import Finder, Found, load
     from gwm.formats.flow_reader import FrameReader, open_flow_dataset
+    from gwm.library.commands import evaluate, events, prepare, segment, tracks, train
+    from gwm.library.flow import read_flow
+    from gwm.library.masks import read_masks
     from gwm_model import (
+        FlowModule,
         ObjectFinder,
         fit_motion,
         load_flow_estimator,
@@ -32,10 +38,12 @@ if TYPE_CHECKING:
 __all__ = [
     "AddMasks",
     "Finder",
+    "FlowModule",
     "Found",
     "FrameReader",
     "GwmError",
     "ObjectFinder",
+    "evaluate",
     "events",
     "fit_motion",
     "load",
@@ -43,9 +51,13 @@ __all__ = [
     "load_object_finder",
     "motion_loss",
     "open_flow_dataset",
+    "prepare",
+    "read_flow",
     "read_image",
+    "read_masks",
     "segment",
     "tracks",
+    "train",
 ]
 
 _MODULES = {
@@ -54,11 +66,11 @@ _MODULES = {
     "Found": "gwm.extras.serve.finder",
     "FrameReader": "gwm.formats.flow_reader",
     "GwmError": "gwm.common.errors",
-    "events": "gwm.cli.from_python",
     "load": "gwm.extras.serve.finder",
     "open_flow_dataset": "gwm.formats.flow_reader",
-    "segment": "gwm.cli.from_python",
-    "tracks": "gwm.cli.from_python",
+    "read_flow": "gwm.library.flow",
+    "read_masks": "gwm.library.masks",
+    **dict.fromkeys(("evaluate", "events", "prepare", "segment", "tracks", "train"), "gwm.library.commands"),
 }
 
 

@@ -92,3 +92,8 @@ def test_the_installed_commands_need_no_checkout(wheel: Path, tmp_path: Path) ->
     assert "reduced_channels: 128" in run(
         "gwm", "train", "--config", "conf/demo/train_paper.yaml", "--print-config"
     )
+    examples = [
+        shutil.copy(PROJECT / "infra/examples" / name, tmp_path)
+        for name in ("whole_chain.py", "own_network.py", "own_flow.py")
+    ]
+    assert run("python", "-m", "mypy", *examples).startswith("Success")

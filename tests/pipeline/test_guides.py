@@ -225,6 +225,16 @@ def test_every_block_about_buckets_runs(material: Path, s3: Any, ray_local: None
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("page", ["extending.md", "python.md"])
+def test_every_block_that_needs_ray_runs(page: str, material: Path, ray_local: None) -> None:
+    names: dict[str, Any] = {"__name__": "guide"}
+    texts = [block.text for block in BLOCKS if (block.page, block.need) == (page, "Ray")]
+    assert texts
+    for text in texts:
+        exec(compile(text, page, "exec"), names)
+
+
+@pytest.mark.slow
 def test_every_block_about_mlflow_runs(
     material: Path, mlflow_server: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -25,11 +25,12 @@ import gwm_model
 from gwm.cli.command_line import read_command_line
 from gwm.cli.final_summary import result_lines
 from gwm.cli.places import PATHS, RESULTS, input_of
+from gwm.common import user_code
 from gwm.common.console import inform, print_result, printable, say, say_once, version, without_secrets
 from gwm.common.errors import DONE, FAILED, INTERRUPTED, GwmError
 from gwm.common.fingerprint import WORK_SIZES, digest, fingerprint
 from gwm.common.load_config import as_yaml
-from gwm.config import SegmentConfig
+from gwm.config import PrepareConfig, SegmentConfig
 from gwm.io import config_paths, storage
 from gwm.tracking.mlflow_logger import SQLITE
 from gwm.tracking.mlflow_run import EXPERIMENT_ID_VARIABLE, EXPERIMENT_NAME_VARIABLE
@@ -171,7 +172,7 @@ def _more_work(config: Any) -> str:
 def _send(
     client: JobSubmissionClient, job_id: str, command: str, config: Any, variables: dict[str, str]
 ) -> None:
-    """Uploads `gwm`, `gwm_model` and the config file to the cluster, and starts the command there."""
+    """Uploads the code and the config file to the cluster, and starts the command there."""
     # A second node on the same disk deletes the job's folder to unpack it anew, and MLflow needs a current one.
     entrypoint = f'cd .. && exec python -m gwm {command} --config "$OLDPWD/{command}.yaml"'
     if SHELL_TRACKING_VARIABLE in variables:
@@ -186,7 +187,7 @@ def _send(
             entrypoint_resources=ON_THE_HEAD,
             runtime_env={
                 "working_dir": folder,
-                "py_modules": [str(Path(package.__path__[0])) for package in (gwm_model, gwm)],
+                "py_modules": _modules_for(config),
                 "env_vars": {"RAY_JOB_STOP_WAIT_TIME_S": str(SECONDS_TO_STOP)} | variables,
             },
             metadata={
@@ -196,6 +197,14 @@ def _send(
                 "more_work": _more_work(config),
             },
         )
+
+
+def _modules_for(config: Any) -> list[str]:
+    """Returns the packages and files that a job needs: gwm's, and those of a user's flow network."""
+    modules = [str(Path(package.__path__[0])) for package in (gwm_model, gwm)]
+    if isinstance(config, PrepareConfig) and config.estimate_flow.is_own_network:
+        modules += user_code.files_of(config.estimate_flow.estimator)
+    return modules
 
 
 def _follow(client: JobSubmissionClient, job_id: str, config: Any) -> int:

@@ -14,8 +14,7 @@ import time
 import traceback
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import redirect_stdout
-from functools import wraps
-from importlib import import_module
+from functools import partial, wraps
 from types import FrameType
 from typing import Annotated, Any
 
@@ -23,6 +22,7 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 from gwm.cli import help_pages
+from gwm.cli.running import Implementation, function_of, run_command
 from gwm.cli.schema import CONFIGS, complete_command, complete_word, schema_json, see_equals_sign
 from gwm.common.console import end_waiting, getting_ready, print_result, say, version
 from gwm.common.errors import DONE, FAILED, INTERRUPTED, PARTIAL, GwmError, causes_of
@@ -33,8 +33,6 @@ from gwm.config import ServeConfig
 from gwm.engine.failures import unwrap
 from gwm_model.errors import first_line
 
-JOBS = ("prepare", "train", "segment")
-"""The commands in `commands/`. Any other one is `extras/NAME/NAME.py`."""
 GOES_ON = "gwm: interrupted. Rerun the same command to resume."
 
 Words = Annotated[list[str] | None, typer.Argument(hidden=True, autocompletion=complete_word)]
@@ -277,7 +275,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def _run_command(name: str, words: list[str], path: str | None, print_config: bool, dry_run: bool) -> int:
     """Reads a command's config, runs the command, and shows its result; returns the exit code."""
     from gwm.cli.command_line import read_command_line
-    from gwm.cli.effects import warn_of_idle_options
     from gwm.cli.final_summary import show_plan
     from gwm.cli.places import input_of, with_keys
 
@@ -292,17 +289,7 @@ def _run_command(name: str, words: list[str], path: str | None, print_config: bo
         return DONE
     if name != "export":
         keep_ray_to_this_machine(config.placement.address)
-
-    def run() -> Mapping[str, Any]:
-        from gwm.cli.unfinished import wait_for_earlier_jobs  # it loads the codecs
-        from gwm.engine.marking import marked
-
-        with marked(name, config):  # already while it waits, and while its libraries are imported
-            wait_for_earlier_jobs(name, config)
-            summary = import_command(name)(config)
-        warn_of_idle_options(config, words, summary)
-        return summary
-
+    run = partial(run_command, name, config, words, import_command)
     return _run_and_show(run, input_of(name, config), config.output)
 
 
@@ -320,19 +307,17 @@ def _run_and_show(command: Callable[[], Mapping[str, Any]], source: str, output:
     return PARTIAL if is_partial(summary) else DONE
 
 
-def import_command(name: str) -> Callable[..., Mapping[str, Any]]:
+def import_command(name: str) -> Implementation:
     """Imports and returns the function that implements a command, whose libraries take seconds to import.
 
     An interrupt during the import exits at once, because an exception makes some libraries abort with a long report.
     """
-    module = f"commands.{name}" if name in JOBS else f"extras.{name}.{name}"
     before = {number: signal.signal(number, _leave) for number in (signal.SIGINT, signal.SIGTERM)}
     try:
-        command: Callable[..., Mapping[str, Any]] = getattr(import_module(f"gwm.{module}"), name)
+        return function_of(name)
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)
-    return command
 
 
 def _say_error(error: Exception, debug: bool) -> None:

@@ -68,7 +68,9 @@ def with_keys(command: str, words: Sequence[str]) -> list[str]:
             f"'{places[len(free)]}' is one argument too many for gwm {command} {' '.join(PLACES[command])}: any other "
             "option needs its key and an equals sign before its value."
         )
-    return [f"{_key(choice, place)}={_tidy(place)}" for choice, place in zip(free, places, strict=False)] + [
+    return [
+        f"{key_of(choice, place)}={_tidy(place)}" for choice, place in zip(free, places, strict=False)
+    ] + [
         f"{key}={_tidy(value)}" if key in PATHS and value else f"{key}={value}"
         for key, _, value in (word.partition("=") for word in named)
     ]
@@ -156,7 +158,7 @@ def _as_typed(places: list[str]) -> list[str]:
     return places
 
 
-def _key(choices: tuple[str, ...], place: str) -> str:
+def key_of(choices: tuple[str, ...], place: str) -> str:
     """Returns the option that a positional argument sets. If several are possible, the files at its path decide."""
     kind = None if len(choices) == 1 else "model" if is_named(place) else kind_of(place)
     return kind if kind in choices else choices[0]

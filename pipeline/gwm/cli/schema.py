@@ -130,9 +130,10 @@ def _leaves(
 
 def _choices(leaf: Schema) -> list[str] | None:
     """Returns an option's values to complete: all of an enum or a boolean, None for a string, or else the default."""
-    kinds = [kind.get("type") for kind in leaf.get("anyOf", [leaf])]
-    if "enum" in leaf:
-        return list(leaf["enum"])
+    alternatives = leaf.get("anyOf", [leaf])
+    kinds = [kind.get("type") for kind in alternatives]
+    if "enum" in alternatives[0]:
+        return list(alternatives[0]["enum"])
     if "boolean" in kinds:
         return ["true", "false"]
     return None if "string" in kinds else [json.dumps(leaf.get("default"), separators=(",", ":"))]

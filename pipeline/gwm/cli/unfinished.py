@@ -32,9 +32,14 @@ def wait_for_earlier_jobs(command: str, config: Any) -> None:
         if command not in RESUMING or kind_of(config.output) is None:
             inputs = _outputs_read(config)
     for url, kind in inputs.items():
-        jobs = _wait_for(url)
-        if kind != "model":  # whoever opens a model names its checkpoint
-            _warn_if_incomplete(url, jobs)
+        wait_for_output(url, kind)
+
+
+def wait_for_output(url: str, kind: str) -> None:
+    """Waits for the jobs that still write an output of this kind, and warns of interrupted ones."""
+    jobs = _wait_for(url)
+    if kind != "model":  # whoever opens a model names its checkpoint
+        _warn_if_incomplete(url, jobs)
 
 
 def _outputs_read(config: Any) -> dict[str, str]:

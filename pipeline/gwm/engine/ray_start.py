@@ -18,7 +18,7 @@ from ray.data import DataContext
 from ray.exceptions import RayError
 from ray.job_config import JobConfig
 
-from gwm.common import local_ray
+from gwm.common import local_ray, user_code
 from gwm.common.console import say_once
 from gwm.common.errors import GwmError
 from gwm.common.placement import ClusterPlacement
@@ -152,10 +152,16 @@ def _init(**options: Any) -> None:
 
 def _join(cluster: str) -> None:
     _check_answers(cluster)
-    variables = _spin_waits() | ({} if JOB_VARIABLE in os.environ else _weights_for_workers())
+    # The cluster's machines inherit no variables and no code, except from a submitted job.
+    is_submitted = JOB_VARIABLE in os.environ
+    runtime_env = {
+        "env_vars": _spin_waits() | ({} if is_submitted else _weights_for_workers()),
+        "py_modules": [] if is_submitted else sorted(user_code.for_workers),
+    }
     try:
-        # The cluster's machines do not inherit the variables.
-        _init(address=cluster, runtime_env={"env_vars": variables} if variables else None)
+        _init(
+            address=cluster, runtime_env={key: value for key, value in runtime_env.items() if value} or None
+        )
     except (RayError, ConnectionError, TimeoutError, RuntimeError, ValueError) as error:
         raise GwmError(f"Cannot join the Ray cluster at {cluster}: {first_line(error)}.") from error
 

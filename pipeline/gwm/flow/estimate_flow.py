@@ -2,26 +2,32 @@
 
 import hashlib
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
+from pathlib import Path
 from typing import cast, get_args
 
-import cv2
 import numpy as np
 import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from gwm.common import user_code
 from gwm.common.errors import GwmError, UnitError
+from gwm.common.fingerprint import Scalar
 from gwm.common.torch_setup import set_up_torch
 from gwm.config import EstimateFlowConfig, PrepareConfig
+from gwm.engine.device_faults import is_fault_of_device
 from gwm.engine.job import Job
 from gwm.engine.stage import Stage
 from gwm.flow.flow_files import FlowFiles, FlowPx
 from gwm.formats import ownership
-from gwm.formats.flow_record import encode_flow
+from gwm.formats.flow_record import encode_flow, resize_flow
+from gwm.formats.record import OWN_NETWORK_KEY
 from gwm.io import storage
 from gwm.media.video import Frames, fitted_size
 from gwm.resume.units import Clip, ClipFlow
+from gwm_model.errors import OwnNetworkError
 from gwm_model.flow.estimator import CPU_PAIRS, FlowEstimator, load_flow_estimator
 
 
@@ -32,8 +38,10 @@ def load_estimator(
 
     `section` is the prefix of the estimator's options in the calling command, for the error message.
     """
+    if config.is_own_network:
+        user_code.make_importable(config.estimator)
     try:
-        with storage.local_weights(config.weights) as path:
+        with _errors_of_own_network(), storage.local_weights(config.weights) as path:
             return load_flow_estimator(
                 config.estimator,
                 weights=str(path),
@@ -48,6 +56,24 @@ def load_estimator(
         raise GwmError(f"{subject}: {error}{hint}.") from error
 
 
+@contextmanager
+def _errors_of_own_network() -> Iterator[None]:
+    """Ends the job with one sentence if a user's network fails, unless the fault is its device's."""
+    try:
+        yield
+    except OwnNetworkError as error:
+        if isinstance(error.__cause__, Exception) and is_fault_of_device(error.__cause__):
+            raise error.__cause__ from None
+        raise GwmError(f"The flow network {error}.") from error
+
+
+def own_network_values(config: EstimateFlowConfig) -> dict[str, Scalar]:
+    """Returns what an output records of a user's network, so that a rerun notices other code or other weights."""
+    if not (config.has_network and config.is_own_network):
+        return {}
+    return {OWN_NETWORK_KEY: load_estimator(config, "cpu").weights_sha256}
+
+
 def open_flow_source(config: PrepareConfig, device: str) -> FlowEstimator | FlowFiles:
     """Returns the flow estimator, or a reader of `estimate_flow.files`. Raises GwmError if it cannot be opened."""
     if config.estimate_flow.files is not None:
@@ -56,15 +82,18 @@ def open_flow_source(config: PrepareConfig, device: str) -> FlowEstimator | Flow
 
 
 def with_shared_weights(job: Job[PrepareConfig]) -> Job[PrepareConfig]:
-    """Copies RAFT's weights from this machine into the job's output, so that a cluster's other machines need none."""
+    """Copies the network's weights from this machine into the output, so that a cluster's other machines need none."""
     from gwm_model.flow.raft_weights import RaftName, downloaded_checkpoint, named_checkpoint
 
     config = job.config.estimate_flow
-    if not config.has_network or config.estimator not in get_args(RaftName):
+    is_raft = config.estimator in get_args(RaftName)
+    if not config.has_network or not (is_raft or config.is_own_network):
         return job
-    downloaded = downloaded_checkpoint(cast("RaftName", config.estimator), config.weights)
-    file = downloaded or named_checkpoint(config.weights)
-    if file is None:  # they are in a bucket
+    downloaded = (
+        downloaded_checkpoint(cast("RaftName", config.estimator), config.weights) if is_raft else None
+    )
+    file = downloaded or (named_checkpoint(config.weights) if is_raft else Path(config.weights))
+    if file is None or not file.is_file():  # they are in a bucket, or a user's function fetches them
         return job
     content = file.read_bytes()
     # A user's file may have other weights under the same name in the next run.
@@ -86,11 +115,17 @@ class EstimateFlow(Stage[Clip, Clip]):
 
     def __init__(self, job: Job[PrepareConfig]) -> None:
         self._config = job.config
+        self._own_network_sha256 = job.values.get(OWN_NETWORK_KEY)
 
     def load(self, device: str, num_threads: int) -> None:
         """Loads the flow estimator, or opens the flow files that replace it."""
         set_up_torch(num_threads, device)
         self._source = open_flow_source(self._config, device)
+        if self._own_network_sha256 not in (None, self._source.weights_sha256):
+            raise GwmError(
+                f"The flow network {self._config.estimate_flow.estimator} has other weights or other code on a worker "
+                "than when the job began: its function must return the same network every time, on every machine."
+            )
 
     def work_together(self, units: Sequence[Clip]) -> None:
         """Estimates the flow of all clips of one frame size in common batches, if these are as large as a GPU's.
@@ -104,7 +139,8 @@ class EstimateFlow(Stage[Clip, Clip]):
             if clip.frames is not None:
                 by_size.setdefault(clip.frames.shape[1:], []).append((clip, clip.frames))
         for clips in by_size.values():
-            _estimate_together(self._source, clips, self._config.estimate_flow.gaps)
+            with _errors_of_own_network():
+                _estimate_together(self._source, clips, self._config.estimate_flow.gaps)
 
     def work(self, unit: Clip) -> Iterator[Clip]:
         """Fills in the clip's `flow`, and drops the neighbouring frames that were only decoded as flow targets."""
@@ -121,7 +157,8 @@ class EstimateFlow(Stage[Clip, Clip]):
             raise UnitError(
                 f"{unit.source} has a cut between all its frames, so there is no motion to train on"
             )
-        unit.flow = self._clip_flow(unit, frames, exists)
+        with _errors_of_own_network():
+            unit.flow = self._clip_flow(unit, frames, exists)
         unit.frames = frames[indices]
         unit.shot = shot[indices]
         unit.frame_index = [unit.frame_index[index] for index in indices]
@@ -192,18 +229,3 @@ def stored_flow(
     for number in np.flatnonzero(exists):
         stored[number] = encode_flow(resize_flow(flow_px[number], height_px, width_px))
     return stored
-
-
-def resize_flow(flow_px: npt.NDArray[np.float32], height_px: int, width_px: int) -> npt.NDArray[np.float32]:
-    """Resizes one flow field [2, H, W], scaling its vectors to pixels of the new size."""
-    height, width = flow_px.shape[1:]
-    if (height, width) == (height_px, width_px):
-        return flow_px
-    shrinks = height_px <= height and width_px <= width
-    method = cv2.INTER_AREA if shrinks else cv2.INTER_LINEAR
-    scale = (width_px / width, height_px / height)
-    resized = [
-        cv2.resize(component, (width_px, height_px), interpolation=method) * np.float32(factor)
-        for component, factor in zip(flow_px, scale, strict=True)
-    ]
-    return np.stack(resized)

@@ -19,7 +19,7 @@ from gwm.engine.workload import Workload
 from gwm.flow.bundles import VideoGroup, in_groups
 from gwm.flow.changed_files import remove_changed_clips
 from gwm.flow.decode_clip import DecodeClip
-from gwm.flow.estimate_flow import EstimateFlow, with_shared_weights
+from gwm.flow.estimate_flow import EstimateFlow, own_network_values, with_shared_weights
 from gwm.flow.plan_clips import PlanClips
 from gwm.flow.write_flow_shard import WriteFlowShard
 from gwm.formats.dataset import Dataset
@@ -69,6 +69,7 @@ def flow_job(config: PrepareConfig, videos: JobInputs) -> Job[PrepareConfig]:
     existing = read_record(config.output)
     even_sampling_px = _even_sampling_px(config, videos, existing)
     contents: dict[str, Scalar] = {"even_sampling_px": even_sampling_px} if even_sampling_px else {}
+    contents |= own_network_values(config.estimate_flow)
     job = resolve("prepare", config, existing, contents, sources=videos)
     return job.without("max_frames")  # a larger budget adds to the same output
 

@@ -20,7 +20,7 @@ import uuid
 from collections import deque
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from itertools import chain
@@ -300,11 +300,19 @@ class Dataset:
 
         Export and evaluation may get untrusted shards, so they use the sandboxed `read_columns` instead.
         """
+        with self.open_shard(unit) as file:
+            return file.read(columns, use_threads=False)
+
+    @contextmanager
+    def open_shard(self, unit: str) -> Iterator[pq.ParquetFile]:
+        """Yields a shard of this output as an open Parquet file. Raises GwmError if it proves to be damaged."""
         url = self.shard_url(unit)
         try:
             with storage.open_read(url) as file:
-                return pq.ParquetFile(file).read(columns, use_threads=False)
-        except pa.ArrowException as error:
+                yield pq.ParquetFile(file)
+        except (pa.ArrowException, OSError) as error:
+            if getattr(error, "errno", None):  # Arrow's OSError for a damaged page has none
+                raise
             raise GwmError(f"{url} is damaged: gwm verify --repair removes it.") from error
 
     def photographs_in(self, entry: ShardEntry) -> list[str]:

@@ -19,6 +19,7 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+import cv2
 import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
@@ -58,6 +59,21 @@ def encode_flow(flow_px: npt.NDArray[np.float32]) -> npt.NDArray[np.int16]:
 def decode_flow(stored: npt.NDArray[np.int16]) -> npt.NDArray[np.float32]:
     """Return flow in pixels of the stored size; inverse of encode_flow within 1/128 px."""
     return stored.astype(np.float32) / np.float32(FLOW_SCALE)
+
+
+def resize_flow(flow_px: npt.NDArray[np.float32], height_px: int, width_px: int) -> npt.NDArray[np.float32]:
+    """Resizes one flow field [2, H, W], scaling its vectors to pixels of the new size."""
+    height, width = flow_px.shape[1:]
+    if (height, width) == (height_px, width_px):
+        return flow_px
+    shrinks = height_px <= height and width_px <= width
+    method = cv2.INTER_AREA if shrinks else cv2.INTER_LINEAR
+    scale = (width_px / width, height_px / height)
+    resized = [
+        cv2.resize(component, (width_px, height_px), interpolation=method) * np.float32(factor)
+        for component, factor in zip(flow_px, scale, strict=True)
+    ]
+    return np.stack(resized)
 
 
 def stored_integers(rows: pa.Table, gap: int) -> npt.NDArray[np.int16]:

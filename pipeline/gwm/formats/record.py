@@ -33,11 +33,14 @@ Naming = Literal["full", "stem", "released"]
 MASK_METHOD = 9
 """The version of the masking method, stored in shard metadata and dataset.json; 1 if none is stored. It rises when the
 masks of the same model and options change, so that a rerun can warn that its output mixes two methods."""
+OWN_NETWORK_KEY = "flow_network_sha256"
+"""The key under which flow records the digest of a user's network."""
 IN_WORDS = {
     **dict.fromkeys(("images", "videos", "flow"), "from {0}, not from {1}"),
     "model_sha256": "with another model",
     "initial_model_sha256": "from another model",
     "flow_content": "with other flow",
+    OWN_NETWORK_KEY: "with another flow network, or with other weights",
     "regions": "with another decode.roi or decode.ignore",
     "examples_sha256": "with other examples, or without any",
 }

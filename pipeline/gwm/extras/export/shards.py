@@ -158,7 +158,7 @@ def each_shard_with_images(
     It skips the videos whose frames an earlier version numbered wrongly, since their masks would be paired with other
     frames. The rows of these videos count as errors.
     """
-    misnumbered = _misnumbered_shards(config, inputs)
+    misnumbered = misnumbered_shards(config, inputs)
 
     def write_unless_misnumbered(shard: str) -> Counter[str]:
         return Counter(errors=misnumbered[shard]) if shard in misnumbered else write(shard)
@@ -166,7 +166,7 @@ def each_shard_with_images(
     return each_shard(mask_dataset(config), write_unless_misnumbered)
 
 
-def _misnumbered_shards(config: ExportConfig, inputs: Inputs) -> dict[str, int]:
+def misnumbered_shards(config: ExportConfig, inputs: Inputs) -> dict[str, int]:
     """Finds the videos whose frames an earlier version numbered wrongly, and names them to the user.
 
     Returns the number of rows in each of their shards, by its URL. Videos that a rerun has checked are not probed.

@@ -1,0 +1,160 @@
+"""`gwm.read_masks`: the output of `gwm segment` as a Ray dataset, on request with decoded masks and their images."""
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+
+from gwm.cli.unfinished import wait_for_output
+from gwm.common.errors import GwmError
+from gwm.formats.dataset import Dataset, own_column
+from gwm.formats.masks import MaskRow, decode_mask, mask_rows, readable_mask
+from gwm.formats.objects import OBJECT_COLUMNS
+from gwm.formats.rle import decode_in_box
+from gwm.io.listing import in_order
+from gwm.library.shards import BLOCK_BYTES, chosen_columns, lazy_dataset, tensor_column
+from gwm.library.source_images import SourceImages
+
+if TYPE_CHECKING:
+    import ray.data
+
+READ_AHEAD = 8
+"""So many shards are fetched at once, as they are small. As many are sampled to learn an output's columns."""
+SIZE_COLUMNS = ("source", "height_px", "width_px", "mask_rle")
+PLACE_COLUMNS = ("frame_index", "archive", "position", "error")
+"""With SIZE_COLUMNS, these say which image a row belongs to."""
+BYTES_OF_A_PIXEL = {"mask": 1, "object_map": 2, "image": 3}
+
+
+def read_masks(
+    masks: str | Path,
+    *,
+    columns: Sequence[str] | None = None,
+    arrays: bool = False,
+    images: bool | str | Path = False,
+    decode: Mapping[str, Any] | None = None,
+) -> "ray.data.Dataset":
+    """Returns a lazy dataset with a row for each finished image or frame of an output of `gwm segment`.
+
+    In a row without a mask, the arrays are empty, and `error` says why. So is the image of an input that has changed
+    since, or that cannot be read.
+
+    Args:
+        masks: the output's folder or URL.
+        columns: the shards' columns to read; by default, all.
+        arrays: whether to add `mask`, bool [H, W]. An output with objects also gets `object_map`, uint16 [H, W], which
+            is n on the n-th object of the row's lists, counted from 1, and 0 elsewhere.
+        images: whether to add the image or frame as `image`, RGB uint8 [H, W, 3]; or the inputs' path, if they have
+            moved. As an export does, this first lists the inputs, to find those that have changed.
+        decode: options for reading those images, such as `{"trust_lists": False}`.
+
+    Raises:
+        GwmError: if there are no masks, no such column, or none of the images.
+    """
+    wait_for_output(str(masks), "masks")
+    output = Dataset.read(str(masks), kind="masks")
+    shards = output.index()
+    if not len(shards):
+        raise GwmError(f"{masks} has no masks yet: rerun its gwm segment command.")
+    units = [shard.unit for shard in shards[:: math.ceil(len(shards) / READ_AHEAD)]]
+    sample = pa.concat_tables(in_order(output.read_shard, units), promote_options="default")
+    chosen = sample.select(chosen_columns(str(masks), columns, sample.column_names))
+    added = []
+    if arrays:
+        added += ["mask", "object_map"] if OBJECT_COLUMNS[0] in sample.column_names else ["mask"]
+    sources = None
+    if images:
+        added.append("image")
+        sources = SourceImages.of(output, None if images is True else str(images), decode or {})
+    reader = _MaskShards(output=output, schema=chosen.schema.remove_metadata(), added=added, sources=sources)
+    row_bytes = chosen.nbytes // len(chosen) + max(map(reader.decoded_bytes, mask_rows(sample)))
+    return lazy_dataset("Masks", shards, reader.read, row_bytes)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _MaskShards:
+    """Reads some columns of an output's mask shards, and adds decoded ones."""
+
+    output: Dataset
+    schema: pa.Schema
+    """The chosen columns. A shard that an earlier version wrote into the same output may lack some."""
+    added: Sequence[str]
+    """Those of BYTES_OF_A_PIXEL that are decoded."""
+    sources: SourceImages | None
+
+    def read(self, units: Sequence[str]) -> Iterator[pa.Table]:
+        for unit, table in zip(units, in_order(self._stored, units, READ_AHEAD), strict=True):
+            if self.added:
+                yield from self._decoded(unit, table)
+            else:
+                yield self._chosen(table)
+
+    def decoded_bytes(self, row: MaskRow) -> int:
+        """Returns how much memory the arrays of a row take."""
+        num_pixels = (row.height_px or 0) * (row.width_px or 0)
+        return num_pixels * sum(BYTES_OF_A_PIXEL[name] for name in self.added)
+
+    def _stored(self, unit: str) -> pa.Table:
+        """Reads the chosen columns of a shard, and those from which the added ones are made."""
+        needed = [*SIZE_COLUMNS] if self.added else []
+        needed += OBJECT_COLUMNS if "object_map" in self.added else ()
+        needed += PLACE_COLUMNS if "image" in self.added else ()
+        with self.output.open_shard(unit) as file:
+            present = [name for name in file.schema_arrow.names if name in {*self.schema.names, *needed}]
+            return file.read(present, use_threads=False)
+
+    def _chosen(self, table: pa.Table) -> pa.Table:
+        """Returns the chosen columns of a shard's table, with nulls for those that it lacks."""
+        columns = [
+            table[field.name] if field.name in table.column_names else pa.nulls(len(table), field.type)
+            for field in self.schema
+        ]
+        return pa.table(columns, names=self.schema.names)
+
+    def _decoded(self, unit: str, table: pa.Table) -> Iterator[pa.Table]:
+        """Yields a shard's rows with their arrays, a few at a time."""
+        rows = mask_rows(table)
+        at_once = max(1, BLOCK_BYTES // max(1, *map(self.decoded_bytes, rows)))
+        images = self.sources.read(unit, rows) if self.sources else iter(())
+        for start in range(0, len(rows), at_once):
+            some = rows[start : start + at_once]
+            part = self._chosen(table.slice(start, at_once))
+            if "mask" in self.added:
+                part = self._with_arrays(part, "mask", [_mask_of(row) for row in some])
+            if "object_map" in self.added:
+                part = self._with_arrays(part, "object_map", [_object_map_of(row) for row in some])
+            if "image" in self.added:
+                found = [next(images) for _ in some]
+                part = self._with_arrays(part, "image", [each.image for each in found])
+                part = _with_errors(part, [each.error for each in found])
+            yield part
+
+    def _with_arrays(self, table: pa.Table, name: str, arrays: Sequence[npt.NDArray[Any]]) -> pa.Table:
+        return table.append_column(own_column(self.output, name), tensor_column(arrays))
+
+
+def _with_errors(table: pa.Table, errors: Sequence[str | None]) -> pa.Table:
+    if "error" not in table.column_names:
+        return table
+    return table.set_column(table.column_names.index("error"), "error", pa.array(errors, pa.string()))
+
+
+def _mask_of(row: MaskRow) -> npt.NDArray[np.bool_]:
+    if row.mask_rle is None:
+        return np.zeros((0, 0), np.bool_)
+    with readable_mask(row.source):
+        return decode_mask(row.mask_rle, *row.size_px)
+
+
+def _object_map_of(row: MaskRow) -> npt.NDArray[np.uint16]:
+    numbers = np.zeros(row.size_px if row.mask_rle else (0, 0), np.uint16)
+    with readable_mask(row.source):
+        for number, found in enumerate(row.objects, 1):
+            mask, box = decode_in_box(found.rle, row.size_px)
+            numbers[box.top : box.bottom, box.left : box.right][mask] = number
+    return numbers
