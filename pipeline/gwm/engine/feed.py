@@ -49,8 +49,8 @@ speed it would starve Ray's scheduler, which shares the interpreter."""
 RESULTS_OF_A_DATASET = 100_000
 """A new dataset starts after this many results, restarting the pool's workers. Ray keeps 1 kB a result and stage."""
 SECONDS_BETWEEN_COUNTS = 5.0
-MOST_TOGETHER = 4
-"""The most units that share a task: 1,024 images of a large job, whose pixels take 350 MB."""
+MOST_TOGETHER = 6
+"""The most units that share a task: 1,536 images of a large job, whose 520 MB of pixels fill `MOST_TASK_BYTES`."""
 TASKS_WATCHED = 16
 """Units share tasks if each of so many latest tasks of the network had room for them."""
 FIRST_RESULTS = 32
