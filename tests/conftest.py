@@ -14,25 +14,29 @@ import socket
 import subprocess
 import sys
 import tempfile
-import time
-import urllib.request
 import uuid
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 import numpy as np
 import psutil
 import pytest
 
-from tests.groups import FIRST, SLOW_GROUPS, slow_groups_of
+from tests.helpers.groups import FIRST, SLOW_GROUPS, slow_groups_of
+from tests.helpers.paths import PROJECT
+from tests.helpers.servers import (
+    Bucket,
+    answers,
+    check_loopback,
+    free_port,
+    missing_download,
+    running_server,
+)
 
-PROJECT = Path(__file__).parents[1]
-START_TIMEOUT_S = 600.0
-LOOPBACK = ("127.0.0.1", "::1", "::ffff:127.0.0.1")
 RAY_ON_LOOPBACK = """
 import types, ray.scripts.scripts as cli
 cli.ray_constants = types.SimpleNamespace(**vars(cli.ray_constants) | {"ENABLE_RAY_CLUSTER": True})
@@ -87,13 +91,6 @@ def pretend_cpu(precision: str) -> None:
     torch.cpu.get_capabilities = lambda: features
 
 
-def missing_download(reason: str) -> NoReturn:
-    """Skips a test for what could not be downloaded. Where `CI` is set it fails, or the run would prove too little."""
-    if os.environ.get("CI"):
-        pytest.fail(reason, pytrace=False)
-    pytest.skip(reason)
-
-
 def pytest_configure(config: pytest.Config) -> None:
     """A terminated test run ends its servers, as an interrupted one does; its Rays ask nobody where they run."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -105,7 +102,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if precision := config.getoption("--auto-precision"):
         pretend_cpu(precision)
     if shift := config.getoption("--shift-seeds"):
-        from tests.seeds import shift_seeds
+        from tests.helpers.seeds import shift_seeds
 
         shift_seeds(shift)
     # Without this file of Ray's cluster launcher, every dashboard asks the metadata addresses of clouds.
@@ -145,7 +142,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if item.get_closest_marker("slow") and not item.get_closest_marker("by_hand"):
             groups = {*slow_groups_of(file), *filter(item.get_closest_marker, SLOW_GROUPS)}
             if len(groups) != 1:
-                raise pytest.UsageError(f"{item.nodeid} must be in exactly one group of tests/groups.py.")
+                raise pytest.UsageError(
+                    f"{item.nodeid} must be in exactly one group of tests/helpers/groups.py."
+                )
             item.add_marker(*groups)
         order[item] = shared is None, "ray_local" not in fixtures, not file.startswith(FIRST)
     items.sort(key=order.__getitem__)
@@ -247,7 +246,7 @@ def photo_model(dinov2_weights: str, test_data: Path, tmp_path_factory: pytest.T
 def s3_environment() -> Iterator[str]:
     """The endpoint that the S3 server of this session will have, set in the environment with credentials."""
     values = {
-        "AWS_ENDPOINT_URL": f"http://127.0.0.1:{_free_port()}",
+        "AWS_ENDPOINT_URL": f"http://127.0.0.1:{free_port()}",
         "AWS_ACCESS_KEY_ID": "gwm-tests",
         "AWS_SECRET_ACCESS_KEY": "gwm-tests-secret",
         "AWS_REGION": "us-east-1",
@@ -286,7 +285,7 @@ def _start_ray() -> None:
     local_ray.is_own = True  # as a command's own
     # Nobody reads the logs, and it looks through all of them ten times a second.
     ray._private.worker._global_node.kill_log_monitor()
-    _check_loopback(os.getpid())
+    check_loopback(os.getpid())
     _ray_state = "running"
 
 
@@ -331,7 +330,7 @@ def ray_cluster(s3_environment: str, tmp_path_factory: pytest.TempPathFactory) -
         "RAY_AUTH_TOKEN": secrets.token_hex(32),
         "RAY_USAGE_STATS_REPORT_URL": "none",
     }
-    gcs, dashboard, client, *metrics = [_free_port() for _ in range(5)]
+    gcs, dashboard, client, *metrics = [free_port() for _ in range(5)]
     common = [
         *(sys.executable, "-c", RAY_ON_LOOPBACK, "start", "--block"),
         *("--disable-usage-stats", "--object-store-memory=100000000"),
@@ -353,14 +352,14 @@ def ray_cluster(s3_environment: str, tmp_path_factory: pytest.TempPathFactory) -
             log = folder / f"node-{port}.log"
             command = [*common, *words, f"--metrics-export-port={port}"]
             return psutil.Process(
-                nodes.enter_context(_server(command, log, partial(_says_started, log), started_with))
+                nodes.enter_context(running_server(command, log, partial(_says_started, log), started_with))
             )
 
         def replace_node() -> None:
             for process in (started[-1], *started[-1].children(recursive=True)):
                 with suppress(psutil.NoSuchProcess):
                     process.kill()
-            started.append(start(node, _free_port()))
+            started.append(start(node, free_port()))
 
         started = [*map(start, (head, node), metrics)]
         exported = tuple(f"http://127.0.0.1:{port}/metrics" for port in metrics)
@@ -389,12 +388,14 @@ def s3_server(s3_environment: str, tmp_path_factory: pytest.TempPathFactory) -> 
         *("-s3", f"-s3.port={s3_environment.rpartition(':')[2]}"),
         *(f"-{flag}" for flag in newer if flag.partition("=")[0] in usage.stdout + usage.stderr),
         *("-master.volumeSizeLimitMB=64", "-volume.max=4000", "-volume.preStopSeconds=0"),
-        *(f"-{server}.port={_free_port()}" for server in ("master", "filer", "volume")),
+        *(f"-{server}.port={free_port()}" for server in ("master", "filer", "volume")),
         # With its default gRPC port, the master of 4.18 makes its clients reconnect, and may then spin on a whole core.
-        f"-master.port.grpc={_free_port()}",
+        f"-master.port.grpc={free_port()}",
     ]
     # It has no children, and its data is thrown away: so nobody waits for it to end in good order.
-    with _server(command, folder / "weed.log", lambda: _takes_objects(s3_environment), seconds_to_end=0):
+    with running_server(
+        command, folder / "weed.log", lambda: _takes_objects(s3_environment), seconds_to_end=0
+    ):
         yield s3_environment
 
 
@@ -404,18 +405,6 @@ def _early_s3_server(request: pytest.FixtureRequest) -> None:
     if any("s3_server" in getattr(item, "fixturenames", ()) for item in request.session.items):
         with suppress(pytest.skip.Exception, pytest.fail.Exception):  # its own tests get these again
             request.getfixturevalue("s3_server")
-
-
-@dataclass(frozen=True, slots=True)
-class Bucket:
-    """An empty bucket on the S3 server."""
-
-    name: str
-
-    @property
-    def url(self) -> str:
-        """The bucket as a URL, without a slash at the end."""
-        return f"s3://{self.name}"
 
 
 @pytest.fixture(scope="session")
@@ -445,7 +434,7 @@ def mlflow_store(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="session")
 def mlflow_server(mlflow_store: Path) -> Iterator[str]:
     """A real MLflow server on loopback: its address."""
-    address = f"http://127.0.0.1:{_free_port()}"
+    address = f"http://127.0.0.1:{free_port()}"
     command = [
         *(
             sys.executable,
@@ -459,68 +448,10 @@ def mlflow_server(mlflow_store: Path) -> Iterator[str]:
         f"--artifacts-destination={mlflow_store}/artifacts",
     ]
     environment = {name: value for name, value in os.environ.items() if name != "MLFLOW_TRACKING_URI"}
-    with _server(command, mlflow_store / "mlflow.log", lambda: _answers(f"{address}/health"), environment):
+    with running_server(
+        command, mlflow_store / "mlflow.log", lambda: answers(f"{address}/health"), environment
+    ):
         yield address
-
-
-@contextmanager
-def _server(
-    command: list[str],
-    log: Path,
-    is_ready: Callable[[], bool],
-    environment: dict[str, str] | None = None,
-    *,
-    seconds_to_end: float = 5.0,
-) -> Iterator[int]:
-    """Starts a server in its own process group, yields its process ID once it is ready, and then ends the group."""
-    with log.open("wb") as output:
-        process = subprocess.Popen(
-            command, stdout=output, stderr=output, cwd=log.parent, start_new_session=True, env=environment
-        )
-    try:
-        deadline = time.monotonic() + START_TIMEOUT_S
-        while not is_ready():
-            if process.poll() is not None or time.monotonic() > deadline:
-                pytest.fail(f"{command[0]} did not start:\n{log.read_text(errors='replace')[-3000:]}")
-            time.sleep(0.1)
-        _check_loopback(process.pid)
-        yield process.pid
-        _check_loopback(process.pid)  # some ports open later
-    finally:
-        if process.poll() is None:
-            os.killpg(process.pid, signal.SIGTERM)
-            try:
-                process.wait(seconds_to_end)
-            except subprocess.TimeoutExpired:
-                os.killpg(process.pid, signal.SIGKILL)
-                process.wait()
-
-
-def _check_loopback(pid: int) -> None:
-    """Fails if a process or its children listen on another interface, as the admin ports of some builds of weed do."""
-    ports = []
-    with suppress(psutil.NoSuchProcess):
-        for process in (psutil.Process(pid), *psutil.Process(pid).children(recursive=True)):
-            with suppress(psutil.NoSuchProcess):
-                listening = (
-                    each.laddr for each in process.net_connections() if each.status == psutil.CONN_LISTEN
-                )
-                ports += [(process.name(), *each) for each in listening if each.ip not in LOOPBACK]
-    if ports:
-        pytest.fail(f"A server of the tests listens beyond loopback: {ports}")
-
-
-def _free_port() -> int:
-    """A port that is free together with the one 10000 above it, where SeaweedFS puts a server's gRPC."""
-    while True:
-        port = random.SystemRandom().randrange(12000, 22000)
-        try:
-            for number in (port, port + 10000):
-                with socket.socket() as probe:
-                    probe.bind(("127.0.0.1", number))
-        except OSError:
-            continue
-        return port
 
 
 def _s3_client(endpoint: str) -> Any:
@@ -552,9 +483,7 @@ def _says_started(log: Path) -> bool:
     return "Ray runtime started" in log.read_text(errors="replace")
 
 
-def _answers(url: str) -> bool:
-    try:
-        with urllib.request.urlopen(url, timeout=60) as response:
-            return bool(response.status == 200)
-    except OSError:
-        return False
+@pytest.fixture
+def without_ray(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Commands do everything in this process, as where Ray is not installed: its workers take seconds to start."""
+    monkeypatch.setitem(sys.modules, "ray", None)  # as Python has a module that is not there

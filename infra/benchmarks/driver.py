@@ -332,7 +332,7 @@ def child() -> None:
 def main() -> None:
     """Prints the measurements of each size, and their straight line's value at the full size."""
     work, kind, sizes = Path(sys.argv[1]).absolute(), sys.argv[2], [*map(int, sys.argv[3:])]
-    model = Path(__file__).parents[2] / "tests/released/model"
+    model = Path(__file__).parents[2] / "tests/released/fb2ae98/model"
     server = ThreadingHTTPServer(("127.0.0.1", 0), Bucket)
     Thread(target=server.serve_forever, daemon=True).start()
     endpoint, found = f"http://127.0.0.1:{server.server_port}", {}

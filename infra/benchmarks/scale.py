@@ -54,9 +54,9 @@ from gwm.resume.units import Clip, Input, Outcome
 
 PROJECT = Path(__file__).parents[2]
 sys.path.append(str(PROJECT))
-from tests.web_server import web_server  # noqa: E402
+from tests.helpers.web_server import web_server  # noqa: E402
 
-TINY_MODEL = str(PROJECT / "tests/released/model")
+TINY_MODEL = str(PROJECT / "tests/released/fb2ae98/model")
 MIB, MOST_LINKS = 2**20, 60_000
 CLIP_S = 2.0
 

@@ -25,11 +25,12 @@ from gwm_model.learning.training import (
 )
 from gwm_model.networks.appearance import appearance_cut
 from gwm_model.networks.segmenter import Segmenter, build_segmenter
-from tests.untrained import with_edges
+from tests.helpers.paths import PROJECT
+from tests.helpers.untrained import with_edges
 
 pytestmark = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
 
-DATA = Path(os.environ.get("GWM_TEST_DATA", Path(__file__).parents[2] / "../shared/data"))
+DATA = Path(os.environ.get("GWM_TEST_DATA", PROJECT / "../shared/data"))
 LARGE_WEIGHTS = DATA / "weights/raft-sintel-fp16.pth"
 needs_weights = pytest.mark.skipif(not LARGE_WEIGHTS.is_file(), reason=f"{LARGE_WEIGHTS} not found")
 MASKFORMER = SegmenterConfig(

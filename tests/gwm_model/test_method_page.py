@@ -10,8 +10,9 @@ import pytest
 import torch
 
 from gwm_model.config import RAFT_VARIABLE
+from tests.helpers.paths import PROJECT
 
-PAGE = Path(__file__).parents[2] / "gwm_model" / "README.md"
+PAGE = PROJECT / "gwm_model" / "README.md"
 EQUATION = re.compile(r"^\| (\d) \|.*\| \[`([\w.]+)`\]\(([\w/]+)\.py\)", re.MULTILINE)
 PROGRAM = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 VIDEO = "car-shadow"

@@ -22,9 +22,9 @@ from gwm_model.learning.training import SegmenterLoss, TrainBatch, make_optimize
 from gwm_model.networks.precision import autocast
 from gwm_model.networks.segmenter import Segmenter, build_segmenter
 from gwm_model.postprocessing.components import iou
-from tests.pretended_gpu import pretended_gpu
-from tests.spotted import spotted
-from tests.untrained import with_edges
+from tests.helpers.pretended_gpu import pretended_gpu
+from tests.helpers.spotted import spotted
+from tests.helpers.untrained import with_edges
 
 T = TypeVar("T")
 

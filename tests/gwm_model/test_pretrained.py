@@ -13,7 +13,7 @@ from gwm_model import Segmenter, save_segmenter
 from gwm_model.config import SegmenterConfig
 from gwm_model.networks.dinov2 import SIZES, DinoV2
 from gwm_model.networks.segmenter import build_segmenter
-from tests.hub_server import hub_server
+from tests.helpers.hub_server import hub_server
 
 
 @pytest.fixture

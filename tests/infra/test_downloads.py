@@ -14,8 +14,9 @@ from torchvision.transforms.functional import center_crop, to_pil_image
 
 from gwm.common.errors import GwmError
 from gwm.extras.evaluate.layouts import SEGTRACK, read_layout
+from tests.helpers.paths import PROJECT
 
-MODULE = Path(__file__).parents[2] / "infra" / "paper" / "downloads.py"
+MODULE = PROJECT / "infra" / "paper" / "downloads.py"
 SPEC = importlib.util.spec_from_file_location("paper_downloads", MODULE)
 downloads: Any = importlib.util.module_from_spec(SPEC)
 sys.modules["paper_downloads"] = downloads  # dataclasses look for their module there

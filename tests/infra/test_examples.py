@@ -18,8 +18,9 @@ import yaml
 import gwm
 from gwm.extras.demo import scenes
 from gwm.media.pictures import encode_jpeg
+from tests.helpers.paths import PROJECT
 
-EXAMPLES = Path(__file__).parents[2] / "infra/examples"
+EXAMPLES = PROJECT / "infra/examples"
 
 
 @pytest.mark.parametrize(

@@ -9,11 +9,12 @@ import pytest
 
 from gwm.extras.demo.scenes import render_scene
 from gwm_model.learning.labeller import OUTDOORS_FILE, WEIGHTS_FILE, load_labeller
+from tests.helpers.paths import PROJECT
 
 
 @pytest.mark.slow
 def test_the_script_writes_both_labellers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.syspath_prepend(Path(__file__).parents[2] / "infra/labeller")
+    monkeypatch.syspath_prepend(PROJECT / "infra/labeller")
     learn = import_module("learn")
     logits = np.pad(np.full((32, 32), 2.5, np.float32), 32, constant_values=-2.5)
     image = render_scene(0, num_frames=1, height_px=96, width_px=96).frames[0]

@@ -17,8 +17,8 @@ from ray.scripts import scripts as ray_scripts
 from gwm.common.load_config import load_config
 from gwm.config import EvaluateConfig, PrepareConfig, SegmentConfig, TrainConfig
 from gwm.engine.resources import _workers_of_a_gpu
+from tests.helpers.paths import PROJECT
 
-PROJECT = Path(__file__).parents[2]
 KUBERAY = PROJECT / "infra" / "kuberay"
 JOBS = sorted(KUBERAY.glob("job-*.yaml"))
 CONFIGS = {

@@ -10,8 +10,8 @@ from gwm.cli.schema import CONFIGS, SERVERS, config_class
 from gwm.common.errors import GwmError
 from gwm.common.load_config import config_yaml
 from gwm.engine.progress import COUNTERS, GAUGES, LABELS
+from tests.helpers.paths import PROJECT
 
-PROJECT = Path(__file__).parents[2]
 FOLDERS = (".github", "conf", "gwm_model", "infra", "pipeline")
 PAGES = sorted(
     [PROJECT / "README.md", *(page for name in FOLDERS for page in (PROJECT / name).rglob("*.md"))]

@@ -15,8 +15,8 @@ import yaml
 from gwm.common.fingerprint import flatten
 from gwm.common.load_config import load_config
 from gwm.config import EvaluateConfig, TrainConfig
+from tests.helpers.paths import PROJECT
 
-PROJECT = Path(__file__).parents[2]
 PAPER = PROJECT / "conf" / "paper"
 PUBLISHED = yaml.safe_load((PROJECT / "infra" / "paper" / "published.yaml").read_text())
 RUN_HERE = [row for table in PUBLISHED["tables"] for row in table["rows"] if "train" in row]

@@ -17,9 +17,9 @@ from threading import Thread
 import pytest
 from packaging.requirements import Requirement
 
-from tests.groups import SLOW_GROUPS
+from tests.helpers.groups import SLOW_GROUPS
+from tests.helpers.paths import PROJECT
 
-PROJECT = Path(__file__).parents[2]
 UV = Path(sys.executable).with_name("uv")
 
 # A Python that writes down how it is called, and whose virtual environments hold the same.

@@ -15,10 +15,10 @@ from zipfile import ZipFile
 import pytest
 
 from gwm.cli.schema import schema_json
+from tests.helpers.paths import PROJECT
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("wheel")]
 
-PROJECT = Path(__file__).parents[2]
 NAME = "guess_what_moves"
 VERSION = tomllib.loads((PROJECT / "pyproject.toml").read_text())["project"]["version"]
 BUILD = "import sys; from setuptools import build_meta; getattr(build_meta, sys.argv[1])(sys.argv[2])"

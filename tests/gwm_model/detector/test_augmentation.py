@@ -8,7 +8,7 @@ from gwm_model.detector.labels.components import label_components
 from gwm_model.detector.labels.cutouts import cut_out
 from gwm_model.detector.labels.image import IGNORED, LabelledImage, places_of, visible_boxes
 from gwm_model.postprocessing.components import iou
-from tests.gwm_model.detector.test_decoding import COLOURS, scene
+from tests.helpers.ellipses import COLOURS, scene
 
 
 def test_the_boxes_of_scaled_composites_stay_around_their_objects() -> None:

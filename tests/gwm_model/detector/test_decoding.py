@@ -23,17 +23,7 @@ from gwm_model.images import resize_map, scaled_size, tile_zoom
 from gwm_model.inference.postprocess import NetworkOutput, Prediction, postprocess
 from gwm_model.inference.tiles import tiles_of, with_tiled_masks, with_tiled_view
 from gwm_model.postprocessing.components import iou
-
-SIZE, GRID = (720, 1280), (36, 64)
-COLOURS = np.array([(90, 120, 90), (250, 40, 40), (40, 40, 250), (250, 250, 40), (20, 20, 20)], np.uint8)
-
-
-def scene(*ellipses: tuple[int, int, int, int]) -> np.ndarray:
-    """Numbers ellipses from 1; each has a centre x, y and two radii, and hides those before it."""
-    objects = np.zeros(SIZE, np.int32)
-    for number, (x, y, *radii) in enumerate(ellipses, 1):
-        cv2.ellipse(objects, (x, y), radii, 0, 0, 360, number, -1)
-    return objects
+from tests.helpers.ellipses import COLOURS, GRID, SIZE, scene
 
 
 def view_of(targets: Targets, expected_iou: Any = 0.9, likeness: float = 1.0) -> HeadView:

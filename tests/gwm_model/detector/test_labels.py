@@ -1,27 +1,14 @@
 """Labels are compared only where that is possible, and objects at rest are not learned as background."""
 
-import numpy as np
 import pytest
 import torch
 
 from gwm.formats.instance_record import InstanceRecord
 from gwm.training.instance_labels import prefers_sam
-from gwm_model.detector.labels.sam import Agreement, Crop, agreement
+from gwm_model.detector.labels.sam import Agreement, agreement
 from gwm_model.detector.loss import cell_targets
 from gwm_model.detector.training import HeadSample, ignore_lookalikes
-
-SIDE_PX = 100
-
-
-def squares(*corners_and_sides: tuple[int, int, int]) -> np.ndarray:
-    objects = np.zeros((SIDE_PX, SIDE_PX), np.int32)
-    for number, (left, top, side) in enumerate(corners_and_sides, 1):
-        objects[top : top + side, left : left + side] = number
-    return objects
-
-
-def crop_of(moving: np.ndarray) -> Crop:
-    return Crop(np.zeros((SIDE_PX, SIDE_PX, 3), np.uint8), (moving > 0).astype(np.float32), SIDE_PX)
+from tests.helpers.squares import crop_of, squares
 
 
 def test_no_agreement_is_stated_for_components_that_are_too_small_to_compare() -> None:

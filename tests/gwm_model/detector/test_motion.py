@@ -17,7 +17,7 @@ from gwm_model.detector.motion.scene import FrameMotion, StaticScene
 from gwm_model.detector.objects import Box, Instance
 from gwm_model.postprocessing.boxes import ious
 from gwm_model.scene.background import NumberedFrame
-from tests.street import PAINT, SIZE_PX, WALKER_PX, street, walkers
+from tests.helpers.street import PAINT, SIZE_PX, WALKER_PX, street, walkers
 
 NUM_FRAMES = 48
 Filming = Callable[[int], np.ndarray]

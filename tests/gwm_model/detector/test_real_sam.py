@@ -24,8 +24,8 @@ from gwm_model.networks.segmenter import general_segmenter
 from gwm_model.postprocessing.boxes import ious
 from gwm_model.postprocessing.components import iou
 from gwm_model.postprocessing.sam import QUICK_SIDE_PX, Sam
-from tests.discs import discs_and_squares
-from tests.pretended_gpu import pretended_gpu
+from tests.helpers.discs import discs_and_squares
+from tests.helpers.pretended_gpu import pretended_gpu
 
 pytestmark = pytest.mark.slow
 REAL_GPU = pytest.param("cuda", marks=pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU"))

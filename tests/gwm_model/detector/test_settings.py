@@ -11,7 +11,8 @@ from gwm.formats.instance_record import read_instance_record
 from gwm_model import load_segmenter, save_segmenter
 from gwm_model.detector.settings import Calibration, DecodingSettings, HeadSettings
 from gwm_model.networks.segmenter import read_segmenter_config
-from tests.pipeline.extras.serve.test_objects_of_models import tiny_segmenter
+from tests.helpers.paths import TESTS
+from tests.helpers.tiny_segmenter import tiny_segmenter
 
 SETTINGS = HeadSettings(
     labels="sam2", calibration=Calibration(threshold=0.2, tiles=3), decoding=DecodingSettings(nms_iou=0.5)
@@ -68,7 +69,7 @@ def test_damaged_settings_are_refused(detector: dict[str, Any], saved: Path, tmp
 
 
 def test_the_description_and_the_record_of_a_model_of_043925b6_are_read() -> None:
-    folder = Path(__file__).parents[2] / "released-043925b6/model"
+    folder = TESTS / "released/043925b6/model"
     description = json.loads((folder / "segmenter.json").read_text())
     settings = HeadSettings.from_description(description)
     assert read_segmenter_config(folder).architecture == "residual"

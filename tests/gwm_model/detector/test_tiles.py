@@ -12,7 +12,7 @@ from gwm_model.detector.tiles import FeatureExtractor, TiledImage
 from gwm_model.detector.training import new_head
 from gwm_model.inference.object_finder import ObjectFinder
 from gwm_model.networks.segmenter import Segmenter
-from tests.pretended_gpu import pretended_gpu
+from tests.helpers.pretended_gpu import pretended_gpu
 
 IMAGES = [*np.random.default_rng(0).integers(256, size=(16, 112, 168, 3), dtype=np.uint8)]
 

@@ -16,8 +16,9 @@ from gwm_model.flow.estimator import load_flow_estimator
 from gwm_model.flow.ptlflow_networks import load_network
 from gwm_model.flow.raft_weights import load_raft_network
 from gwm_model.networks.weights import WeightsError
+from tests.helpers.paths import PROJECT
 
-DATA = Path(os.environ.get("GWM_TEST_DATA", Path(__file__).parents[3] / "../shared/data"))
+DATA = Path(os.environ.get("GWM_TEST_DATA", PROJECT / "../shared/data"))
 SMALL_WEIGHTS = DATA / "weights/raft-small.pth"
 LARGE_WEIGHTS = DATA / "weights/raft-sintel-fp16.pth"
 needs_weights = pytest.mark.skipif(

@@ -4,7 +4,6 @@ import io
 import itertools
 import logging
 import random
-from typing import Any
 
 import cv2
 import numpy as np
@@ -13,8 +12,8 @@ import pytest
 import tifffile
 
 from gwm_model.image_io.decoding import MAX_PIXELS, UnreadableImageError, decode_file, decode_original
-from gwm_model.image_io.tiff.layout import TiffLayout
 from gwm_model.image_io.tiff.reader import TiffReader
+from tests.helpers.tiff_files import frames_of, noise, seen, written
 
 SIZE_PX = (21, 34)
 LEVELS = {
@@ -30,29 +29,6 @@ BANDS = [("minisblack", 1), ("miniswhite", 1), ("minisblack", 2), ("minisblack",
 COLOUR_BANDS = [("rgb", 3), ("rgb", 4), ("rgb", 6)]
 COMPRESSIONS = [None, "lzw", "zlib", "zstd", "packbits"]
 STORAGES = [*itertools.product(BANDS + COLOUR_BANDS, (False, True), (None, (16, 16)), COMPRESSIONS)]
-
-
-def noise(*shape: int) -> np.ndarray:
-    return np.random.default_rng(shape).integers(0, 256, shape, np.uint8)
-
-
-def written(pixels: np.ndarray, **options: Any) -> bytes:
-    file = io.BytesIO()
-    tifffile.imwrite(file, pixels, **options)
-    return file.getvalue()
-
-
-def seen(file: bytes, value_range: tuple[float, float] | None = None) -> np.ndarray:
-    """The image in RGB, which must be the same for the commands and for Python."""
-    image = decode_file("a.tif", file, value_range=value_range)[..., ::-1]
-    assert np.array_equal(image, decode_original("a.tif", file, value_range).shown())
-    return image
-
-
-def frames_of(file: bytes) -> tuple[np.ndarray, TiffLayout]:
-    reader = TiffReader(io.BytesIO(file), MAX_PIXELS)
-    layout = reader.layout()
-    return np.array([reader.read(frame).values for frame in layout.frames]), layout
 
 
 @pytest.mark.filterwarnings("ignore:Corrupt EXIF data")  # Pillow, of a big-endian BigTIFF

@@ -13,7 +13,7 @@ import tifffile
 
 from gwm_model.image_io.decoding import MAX_PIXELS, UnreadableImageError, decode_file, decode_original
 from gwm_model.image_io.tiff.reader import TiffReader
-from tests.gwm_model.image_io.test_tiff import frames_of, noise, seen, written
+from tests.helpers.tiff_files import frames_of, noise, seen, written
 
 SIZE_PX = (48, 64)
 PICTURE = noise(*SIZE_PX)

@@ -1,7 +1,6 @@
 """The labeller's pseudo-labels, the loss that learns from them, and the agreement of masks with motion."""
 
 from collections.abc import Callable
-from pathlib import Path
 
 import cv2
 import numpy as np
@@ -21,11 +20,12 @@ from gwm_model.learning.motion_agreement import motion_agreement
 from gwm_model.learning.pseudo_labels import NO_LABEL, SURE, pseudo_label_loss
 from gwm_model.scene.alignment import alignment
 from gwm_model.scene.background import Background, NumberedFrame, temporal_variation
+from tests.helpers.paths import PROJECT
 
 HEIGHT, WIDTH, NUM_FRAMES = 72, 128, 16
 """The grid of the masks; frames have SCALE times its size."""
 SIZE = SCALE * WIDTH, SCALE * HEIGHT
-PICTURE = cv2.imread(str(Path(__file__).parents[3] / "infra/pictures/cutouts.jpg"), cv2.IMREAD_COLOR_RGB)
+PICTURE = cv2.imread(str(PROJECT / "infra/pictures/cutouts.jpg"), cv2.IMREAD_COLOR_RGB)
 SCENERY = cv2.resize(np.random.default_rng(0).integers(90, 200, (30, 60, 3), np.uint8), (480, 240))
 NO_OPINION = np.full((HEIGHT, WIDTH), -2.0, np.float32)
 """The general model's logits where it knows none of the objects."""

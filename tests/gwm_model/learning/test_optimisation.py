@@ -26,9 +26,9 @@ from gwm_model.learning.optimisation import make_adamw, set_gradients, update_we
 from gwm_model.learning.training import SegmenterLoss, TrainBatch, make_optimizer, train_step
 from gwm_model.networks.segmenter import build_segmenter
 from gwm_model.networks.small_unet import SmallUNet
-from tests.pretended_gpu import pretended_gpu
+from tests.helpers.paths import PROJECT
+from tests.helpers.pretended_gpu import pretended_gpu
 
-PROJECT = Path(__file__).parents[3]
 OPTIMISER_PARTS = re.compile(r"torch\.optim\b(?!\.(LBFGS|Optimizer)\b)|clip_grad_")
 """L-BFGS fits linear probes, which are no networks."""
 NUM_STEPS = 3

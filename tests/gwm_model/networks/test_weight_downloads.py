@@ -16,7 +16,7 @@ from gwm_model.networks import weights
 from gwm_model.networks.backbone import load_backbone
 from gwm_model.networks.segmenter import fetch_segmenter
 from gwm_model.postprocessing.sam import QUICK_SIDE_PX, Sam, published_sam
-from tests.hub_server import COMMIT, silent_server
+from tests.helpers.hub_server import COMMIT, silent_server
 
 WasAsked = Callable[[], bool]
 

@@ -3,13 +3,7 @@ import numpy as np
 import pytest
 
 from gwm_model.postprocessing.colour_cut import along_colours, without_specks
-
-
-def picture_of(mask: np.ndarray) -> np.ndarray:
-    """An orange object before a blue background, with some noise."""
-    noise = np.random.default_rng(0).normal(0, 12, (*mask.shape, 3))
-    colours = np.where(mask[..., None], (230, 140, 60), (60, 90, 160))
-    return np.asarray((colours + noise).clip(0, 255), np.uint8)
+from tests.helpers.orange_object import picture_of
 
 
 @pytest.mark.parametrize("size", [(240, 320), (600, 800)])

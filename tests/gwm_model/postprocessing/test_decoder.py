@@ -15,8 +15,8 @@ from gwm_model.networks.segmenter import Segmenter, general_segmenter
 from gwm_model.postprocessing.components import iou
 from gwm_model.postprocessing.decoder import decoded, load_decoder
 from gwm_model.postprocessing.pieces import component_labels, without_minor_pieces
-from tests.gwm_model.postprocessing.test_colour_cut import picture_of
-from tests.pretended_gpu import pretended_gpu
+from tests.helpers.orange_object import picture_of
+from tests.helpers.pretended_gpu import pretended_gpu
 
 DECODER = RefineConfig(method="decoder")
 

@@ -7,7 +7,7 @@ from gwm_model.flow.estimator import load_flow_estimator
 from gwm_model.postprocessing.components import split_components
 from gwm_model.released.labels import spread_labels
 from gwm_model.released.tracking import MAX_HIDDEN_FRAMES, MIN_FRAMES, ObjectTracker
-from tests.object_scores import identity_switches, object_jaccards
+from tests.helpers.object_scores import identity_switches, object_jaccards
 
 
 def follow(scene: Scene, masks: np.ndarray) -> np.ndarray:

@@ -3,11 +3,11 @@
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
-PROJECT = Path(__file__).parents[3]
+from tests.helpers.paths import PROJECT
+
 BASH = ("bash", "--norc", "-c")
 """The shell that asks: gwm looks for it among its parents."""
 ASK_BASH = """

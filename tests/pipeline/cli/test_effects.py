@@ -13,10 +13,11 @@ import pytest
 from gwm.cli.effects import NEEDS, needs_of, warn_of_idle_options
 from gwm.cli.schema import CONFIGS
 from gwm.common.load_config import load_config
-from tests.pipeline import tour
-from tests.pipeline.advice import options_of
+from tests.helpers import tour
+from tests.helpers.advice import options_of
+from tests.helpers.paths import TESTS
 
-RELEASED = Path(__file__).parents[2] / "released"
+RELEASED = TESTS / "released/fb2ae98"
 PLAIN = "model=model report.num_samples=0 write_files=false"
 
 

@@ -15,11 +15,12 @@ from pycocotools import mask as coco_mask
 from gwm.extras.demo.scenes import Scene, render_scene, write_video
 from gwm.extras.evaluate.metrics import jaccard
 from gwm.media.pictures import encode_jpeg
-from tests.hosts import Host, can_make_hosts, hosts
+from tests.helpers.hosts import Host, can_make_hosts, hosts
+from tests.helpers.paths import PROJECT
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("cluster"), pytest.mark.timeout(2400)]
 
-GUIDE = Path(__file__).parents[3] / "infra/guides/first-cluster.md"
+GUIDE = PROJECT / "infra/guides/first-cluster.md"
 BLOCKS = dict(re.findall(r"^```bash\n# (.+?)\n(.*?)^```$", GUIDE.read_text(), re.MULTILINE | re.DOTALL))
 """The guide's commands, by the comment that says where they run."""
 NUM_VIDEOS, NUM_FRAMES = 6, 4

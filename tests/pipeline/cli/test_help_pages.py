@@ -22,9 +22,9 @@ from gwm.engine.progress import STAGES
 from gwm.engine.resources import network_stage, with_devices
 from gwm.extras.export.export import FORMATS
 from gwm.formats.flow_reader import steps_for
-from tests.pipeline import tour
+from tests.helpers import tour
+from tests.helpers.paths import PROJECT
 
-PROJECT = Path(__file__).parents[3]
 GROUP: Any = get_command(app)
 PAGES = {name: command.help for name, command in GROUP.commands.items()}
 EXAMPLES = re.findall(r"^  gwm (.+?)(?:   .*)?$", "\n".join(PAGES.values()), re.MULTILINE)
@@ -42,11 +42,11 @@ TRIED_ELSEWHERE = {
     "min_object_score=0.6": "training/test_new_scenes.py",
     "min_confidence=0.5": "extras/evaluate/test_objects_of_masks.py",
     "tiles=2": "extras/serve/test_objects_of_models.py",
-    "precision=float32": "test_one_inference_path.py",
+    "precision=float32": "end_to_end/test_one_inference_path.py",
     "max_bytes=100000000": "extras/serve/test_serve.py",
     "max_requests=64": "extras/serve/test_serve.py",
 }
-RELEASED = PROJECT / "tests" / "released"
+RELEASED = PROJECT / "tests/released/fb2ae98"
 
 
 @pytest.mark.parametrize(("command", "height"), [("", 30), *((name, 45) for name in PAGES)])

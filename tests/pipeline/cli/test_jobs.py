@@ -25,7 +25,7 @@ from gwm.extras.demo.scenes import render_scene, write_video
 from gwm.formats.dataset import Dataset
 from gwm.formats.model import Model
 from gwm.io import storage
-from tests import few_workers
+from tests.helpers import few_workers
 
 
 class Cluster:

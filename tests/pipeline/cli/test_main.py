@@ -14,6 +14,7 @@ from gwm.common.errors import GwmError
 from gwm.common.load_config import load_config
 from gwm.config import PrepareConfig
 from gwm.formats.dataset import Dataset
+from tests.helpers.paths import PROJECT
 
 PAGE_OPTIONS = {"--config", "--print-config", "--dry-run", "--debug", "--help"}
 WORDS = ["videos=in", "output=out"]
@@ -55,7 +56,7 @@ def test_help_and_wrong_words_need_no_heavy_library() -> None:
 def test_a_python_without_gwms_packages_is_one_sentence() -> None:
     """As a job finds it on a machine whose `python` is not the one that Ray runs on."""
     bare = [sys.executable, "-S", "-m", "pipeline", "prepare"]
-    done = subprocess.run(bare, capture_output=True, text=True, check=False, cwd=Path(__file__).parents[3])
+    done = subprocess.run(bare, capture_output=True, text=True, check=False, cwd=PROJECT)
     assert done.returncode == 1
     (sentence,) = done.stderr.splitlines()
     assert sentence.startswith(f"gwm: {sys.executable} has no typer: put the environment")

@@ -19,11 +19,11 @@ from gwm.engine.progress import UnitTotals
 from gwm.formats.dataset import Dataset
 from gwm.formats.job_states import delete_states, read_states, write_state
 from gwm.io import listing, storage
-from tests.conftest import Bucket
-from tests.fault_proxy import Faults, fault_proxy
+from tests.helpers.fault_proxy import Faults, fault_proxy
+from tests.helpers.paths import TESTS
+from tests.helpers.servers import Bucket
 
-TESTS = Path(__file__).parents[2]
-RELEASED = TESTS / "released-557ec1a1/jobs"
+RELEASED = TESTS / "released/557ec1a1/jobs"
 OPTIONS = ["estimate_flow.estimator=dis", "decode.short_side_px=32", "tracking.uri=none"]
 
 pytestmark = pytest.mark.usefixtures("without_ray")
@@ -52,7 +52,7 @@ class Project:
             assert self.prepare(videos, *options) == 130
 
     def start(self, how: str, videos: str, *options: str) -> subprocess.Popen[str]:
-        words = [sys.executable, str(TESTS / "pipeline/stopped_job.py"), how, *self.words(videos, *options)]
+        words = [sys.executable, str(TESTS / "helpers/stopped_job.py"), how, *self.words(videos, *options)]
         return subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
     def kill(self, how: str, videos: str, *options: str) -> None:
@@ -271,7 +271,9 @@ def test_a_look_takes_as_many_requests_with_10_000_masks_as_with_10(
     s3: Bucket, s3_server: str, use_server: Callable[..., None]
 ) -> None:
     masks = f"{s3.url}/masks"
-    assert main(["segment", str(RELEASED / "photos/day2"), masks, f"model={TESTS}/released/model"]) == 0
+    assert (
+        main(["segment", str(RELEASED / "photos/day2"), masks, f"model={TESTS}/released/fb2ae98/model"]) == 0
+    )
     (job,) = read_states(masks)
 
     def requests_of_a_look() -> int:
@@ -316,7 +318,7 @@ def test_a_command_refuses_another_kind_of_output_and_writes_nothing(
     output = tmp_path / "output"
 
     def run(command: str) -> int:
-        return main(command.format(jobs=RELEASED, released=TESTS / "released", output=output).split())
+        return main(command.format(jobs=RELEASED, released=TESTS / "released/fb2ae98", output=output).split())
 
     def contents() -> dict[Path, bytes | None]:
         return {path: path.read_bytes() if path.is_file() else None for path in output.rglob("*")}
@@ -326,7 +328,7 @@ def test_a_command_refuses_another_kind_of_output_and_writes_nothing(
     elif kind == "demo":
         storage.write_json(f"{output}/summary.json", {"command": "demo", "units": {}})
     else:
-        shutil.copytree(TESTS / "released" / kind, output)
+        shutil.copytree(TESTS / "released/fb2ae98" / kind, output)
     before = contents()
     monkeypatch.setattr(
         "gwm.cli.main.import_command", lambda name: pytest.fail(f"gwm {name} was not refused")

@@ -16,8 +16,8 @@ import pytest
 from gwm.cli import unfinished
 from gwm.cli.main import main
 from gwm.engine import progress
+from tests.helpers.paths import TESTS
 
-TESTS = Path(__file__).parents[2]
 WARNING = "is incomplete"
 
 
@@ -28,7 +28,7 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def masks(tmp_path: Path) -> Path:
-    return shutil.copytree(TESTS / "released-55b0ec29", tmp_path / "project") / "masks"
+    return shutil.copytree(TESTS / "released/55b0ec29", tmp_path / "project") / "masks"
 
 
 def report(output: Path, name: str = "progress.json", **values: Any) -> None:
@@ -55,7 +55,7 @@ def export(masks: Path) -> int:
 def test_a_command_waits_until_the_job_before_it_ends(
     command: str, option: str, released: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any
 ) -> None:
-    earlier = shutil.copytree(TESTS / "released" / released, tmp_path / "earlier")
+    earlier = shutil.copytree(TESTS / "released/fb2ae98" / released, tmp_path / "earlier")
     report(earlier)
     states = ["running", "running", "finished"]
     clock = SimpleNamespace(time=time.time, monotonic=time.monotonic)
@@ -70,9 +70,9 @@ def test_a_command_waits_until_the_job_before_it_ends(
 
 
 def test_a_resumed_training_does_not_wait_for_more_flow(tmp_path: Path, capsys: Any) -> None:
-    flow = shutil.copytree(TESTS / "released/flow", tmp_path / "flow")
+    flow = shutil.copytree(TESTS / "released/fb2ae98/flow", tmp_path / "flow")
     report(flow)
-    config = SimpleNamespace(flow=str(flow), output=str(TESTS / "released/half"))
+    config = SimpleNamespace(flow=str(flow), output=str(TESTS / "released/fb2ae98/half"))
     unfinished.wait_for_earlier_jobs("train", config)
     assert not capsys.readouterr().err
 

@@ -21,7 +21,7 @@ from gwm.engine.failures import failure_sentence, unwrap
 from gwm.engine.ray_start import start_ray, using_ray
 from gwm.engine.stage import Stage
 from gwm.flow.decode_clip import DecodeClip
-from tests.few_workers import words_of
+from tests.helpers.few_workers import words_of
 
 TASK, POOL = TaskPlacement(num_cpus=0.5), StagePlacement(num_cpus=0.5, num_actors=1)
 

@@ -26,7 +26,7 @@ from gwm.engine.executor import Executor
 from gwm.engine.stage import Stage
 from gwm.flow.estimate_flow import EstimateFlow
 from gwm.resume.units import Clip, Postponed
-from tests.few_workers import words_of
+from tests.helpers.few_workers import words_of
 
 SCRIPT = """
 import sys, ray

@@ -16,7 +16,7 @@ from gwm.common.placement import StagePlacement
 from gwm.engine import gpu_use
 from gwm.flow.estimate_flow import EstimateFlow
 from gwm.resume.units import Clip
-from tests.few_workers import words_of
+from tests.helpers.few_workers import words_of
 
 NVML = """
 from types import SimpleNamespace

@@ -29,7 +29,7 @@ from gwm.resume.units import Bundle, Clip, Input, Outcome, unbundled
 from gwm.resume.verify import verify
 from gwm_model.flow.estimator import GPU_PAIRS, load_flow_estimator
 from gwm_model.flow.raft import Raft
-from tests.few_workers import WORDS
+from tests.helpers.few_workers import WORDS
 
 ONE_EACH = DecodeConfig(spread_frames=1)
 

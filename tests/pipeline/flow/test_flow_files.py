@@ -27,6 +27,7 @@ from gwm.formats.dataset import Dataset
 from gwm.formats.flow_reader import FrameReader, open_flow_dataset
 from gwm.formats.flow_record import decode_flow
 from gwm.resume.verify import OURS
+from tests.helpers.paths import TESTS
 
 
 def on_the_grid(seed: int = 0, height_px: int = 6, width_px: int = 9) -> np.ndarray:
@@ -226,7 +227,7 @@ def test_an_export_of_some_frames_is_read_back_whole(make_video, tmp_path, capfd
 @pytest.mark.usefixtures("without_ray")
 def test_an_output_of_an_earlier_version_stays_until_its_files_change(tmp_path, monkeypatch, capfd):
     """Commit 557ec1a1 wrote it, without stamps of the files, and with the frames' numbers as their times."""
-    shutil.copytree(Path(__file__).parents[2] / "released-557ec1a1/flow-files", tmp_path, dirs_exist_ok=True)
+    shutil.copytree(TESTS / "released/557ec1a1/flow-files", tmp_path, dirs_exist_ok=True)
     monkeypatch.chdir(tmp_path)
 
     def num_done() -> int:

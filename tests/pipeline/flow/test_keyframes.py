@@ -19,7 +19,7 @@ from gwm.media.ffmpeg import streams
 from gwm.media.video import probe
 from gwm.resume.budget import passes
 from gwm_model.images import anchor_positions
-from tests.pipeline.resume.test_frame_budget import prepare
+from tests.helpers.frame_budget import prepare
 
 pytestmark = pytest.mark.usefixtures("without_ray")
 MINUTE = 1500

@@ -16,9 +16,10 @@ from gwm.cli.main import main
 from gwm.common import user_code
 from gwm.extras.demo.scenes import render_scene, write_video
 from gwm_model.flow.raft_weights import load_raft_network
-from tests.hosts import can_make_hosts, hosts
+from tests.helpers.hosts import can_make_hosts, hosts
+from tests.helpers.paths import PROJECT
 
-EXAMPLE = Path(__file__).parents[3] / "infra/examples/own_flow.py"
+EXAMPLE = PROJECT / "infra/examples/own_flow.py"
 MODULE = """
 import torch
 

@@ -20,7 +20,7 @@ from gwm.formats.shard_index import ShardIndex
 from gwm.io.s3 import PatientS3
 from gwm.resume.verify import verify
 from gwm_model.images import decode_image
-from tests.fault_proxy import Faults, fault_proxy
+from tests.helpers.fault_proxy import Faults, fault_proxy
 
 
 def prepared(stages, config) -> str:

@@ -15,9 +15,9 @@ from gwm.formats.names import video_url
 from gwm.formats.plain_names import PlainNames
 from gwm.inputs.kinds import Source
 from gwm.io import storage
+from tests.helpers.paths import TESTS
 
-TESTS = Path(__file__).parents[2]
-RELEASED = TESTS / "released-557ec1a1/jobs"
+RELEASED = TESTS / "released/557ec1a1/jobs"
 SIZES = {
     "IMG.png": (40, 30),
     "clip.mp4": (64, 48),
@@ -36,7 +36,12 @@ def photos(tmp_path: Path) -> Path:
 
 
 def segment(images: Path, output: Path | str, *options: str) -> None:
-    words = [f"model={TESTS}/released/model", "report.num_samples=0", "cutouts=true", "write_files=true"]
+    words = [
+        f"model={TESTS}/released/fb2ae98/model",
+        "report.num_samples=0",
+        "cutouts=true",
+        "write_files=true",
+    ]
     assert main(["segment", str(images), str(output), *words, *options]) == 0
 
 

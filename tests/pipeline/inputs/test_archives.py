@@ -24,16 +24,7 @@ from gwm.inputs.kinds import Source
 from gwm.inputs.sources import find_images
 from gwm.io import storage
 from gwm.resume.verify import verify
-
-
-def write_tar(path: Path, files: Mapping[str, bytes]) -> Path:
-    path.parent.mkdir(parents=True, exist_ok=True)
-    with tarfile.open(path, "w:gz" if path.suffix == ".gz" else "w") as tar:
-        for name, content in files.items():
-            member = tarfile.TarInfo(name)
-            member.size, member.mtime = len(content), 0.5  # a fraction makes a pax header, as in WebDataset
-            tar.addfile(member, io.BytesIO(content))
-    return path
+from tests.helpers.input_files import write_tar
 
 
 def write_zip(path: Path, files: Mapping[str, bytes]) -> Path:

@@ -10,7 +10,7 @@ from gwm.formats.dataset import Dataset
 from gwm.inputs.sources import find_images, find_videos, frame_urls
 from gwm.io import storage
 from gwm.media.images import read_image
-from tests.hub_server import hub_server
+from tests.helpers.hub_server import hub_server
 
 ROOT = "hf://datasets/me/davis"
 

@@ -1,7 +1,5 @@
 """Nothing that could be meant is left out silently, in any layout."""
 
-import io
-import json
 from pathlib import Path
 from typing import Any
 
@@ -14,24 +12,12 @@ from gwm.config import DecodeLimits
 from gwm.inputs.files import read_contents, read_input
 from gwm.inputs.kinds import Source
 from gwm.inputs.sources import find_images, find_videos, unpacked
-from tests.pipeline.inputs.test_published import FRAMES, Said, pack, put
-
-Rows = list[dict[str, Any]]
+from tests.helpers.input_files import FRAMES, Said, encoded, pack, put
 
 
 @pytest.fixture(autouse=True)
 def _nothing_said_yet() -> None:
     say_once.cache_clear()
-
-
-def encoded(name: str, rows: Rows) -> bytes:
-    """A table in the format of this file name."""
-    if name.endswith(".jsonl"):
-        return "".join(f"{json.dumps(row)}\n" for row in rows).encode()
-    if name.endswith(".csv"):
-        return "".join(f"{','.join(line)}\n" for line in [rows[0], *(row.values() for row in rows)]).encode()
-    pq.write_table(pa.Table.from_pylist(rows), file := io.BytesIO())
-    return file.getvalue()
 
 
 def captions(spec: object, **limits: Any) -> dict[str, object]:

@@ -14,7 +14,7 @@ from gwm.formats.flow_reader import _flow_datasets_in
 from gwm.formats.masks import MASK_SCHEMA_VERSION
 from gwm.inputs.sources import find_videos, matched_by
 from gwm.io import storage
-from tests.pipeline.inputs.test_sources import touch
+from tests.helpers.input_files import touch
 
 FOLDERS = ["trips [2026]", "trips {2,6}", "trips ?", "trips *", "[x]/trips [2]"]
 

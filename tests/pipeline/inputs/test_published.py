@@ -1,14 +1,8 @@
 """Datasets are read as their makers publish them, and whatever is left out or chosen is said."""
 
-import io
 import json
-import tarfile
-import zipfile
-from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
-import cv2
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
@@ -23,50 +17,19 @@ from gwm.config import DecodeLimits
 from gwm.extras.demo.scenes import write_video
 from gwm.extras.recordings.file_names import parse_recording_name
 from gwm.inputs.files import read_contents
-from gwm.inputs.kinds import Source
 from gwm.inputs.patterns import expand_braces
 from gwm.inputs.sources import find_images, find_videos
 from gwm.roi.files import key_for, say_rivals
-from tests.pipeline.conftest import StagesOfPrepare, StagesOfSegment, moving_texture
-from tests.web_server import web_server
+from tests.helpers.input_files import FRAMES, Said, pack, put, rows
+from tests.helpers.stages import StagesOfPrepare, StagesOfSegment, moving_texture
+from tests.helpers.web_server import web_server
 
 pytestmark = pytest.mark.usefixtures("without_ray")
-FRAMES = [cv2.imencode(".jpg", frame)[1].tobytes() for frame in moving_texture(4, 32, 48)]
-Said = pytest.CaptureFixture[str]
 
 
 @pytest.fixture(autouse=True)
 def _nothing_said_yet() -> None:
     say_once.cache_clear()
-
-
-def put(folder: Path, files: Mapping[str, bytes | str]) -> str:
-    for name, content in files.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_bytes(content.encode() if isinstance(content, str) else content)
-    return str(folder)
-
-
-def pack(path: Path, members: Mapping[str, bytes]) -> Source:
-    path.parent.mkdir(parents=True, exist_ok=True)
-    if path.suffix == ".zip":
-        with zipfile.ZipFile(path, "w") as archive:
-            for name, content in members.items():
-                archive.writestr(name, content)
-    else:
-        with tarfile.open(path, "w:gz" if path.suffix == ".gz" else "w") as tar:
-            for name, content in members.items():
-                info = tarfile.TarInfo(name)
-                info.size = len(content)
-                tar.addfile(info, io.BytesIO(content))
-    return Source(url=str(path), name=path.name, kind="archive")
-
-
-def rows(output: str) -> list[dict[str, Any]]:
-    table = pq.read_table(Path(output, "shards"))
-    return sorted(
-        table.to_pylist(), key=lambda row: (row.get("source") or row["video"], row["frame_index"] or 0)
-    )
 
 
 @pytest.mark.parametrize(

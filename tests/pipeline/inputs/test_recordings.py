@@ -18,7 +18,7 @@ from gwm.formats.dataset import Dataset
 from gwm.inputs.recordings import recording_of, recordings_of
 from gwm.inputs.sources import find_images, find_videos, unpacked
 from gwm.resume.to_do import JobInputs
-from tests.pipeline.inputs.test_published import FRAMES, Said, pack, put, rows
+from tests.helpers.input_files import FRAMES, Said, pack, put, rows
 
 pytestmark = pytest.mark.usefixtures("without_ray")
 

@@ -15,7 +15,8 @@ from gwm.extras.adapt.plan import chosen_inputs
 from gwm.inputs.files import Contents, read_contents, read_input
 from gwm.inputs.kinds import Source
 from gwm.inputs.sources import find_images
-from tests.pipeline.inputs.test_archives import write_tar
+from tests.helpers.input_files import write_tar
+from tests.helpers.paths import TESTS
 
 
 def contents_of(tar: Path, at_most: int | None = None, tar_field: str | None = None) -> Contents:
@@ -101,14 +102,14 @@ def test_hard_links(jpegs: list[bytes], tmp_path: Path) -> None:
 
 def test_an_output_that_was_begun_with_all_fields_goes_on_so(tmp_path: Path, without_ray: None) -> None:
     """Commit b34fb3d has written one of its two shards."""
-    tests = Path(__file__).parents[2]
-    inputs, output = tests / "released-b34fb3d/fields", tmp_path / "masks"
-    shutil.copytree(tests / "released-b34fb3d/half-fields", output)
+    tests = TESTS
+    inputs, output = tests / "released/b34fb3d/fields", tmp_path / "masks"
+    shutil.copytree(tests / "released/b34fb3d/half-fields", output)
     (output / "dataset.json").write_text(
         (output / "dataset.json").read_text().replace("/data/fields", str(inputs))
     )
     words = [
-        f"model={tests}/released-ff6732b/model",
+        f"model={tests}/released/ff6732b/model",
         "chunk_images=2",
         "precision=float32",
         "report.num_samples=0",

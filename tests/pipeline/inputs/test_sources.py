@@ -16,13 +16,7 @@ from gwm.inputs.kinds import Source
 from gwm.inputs.sources import find_images, find_videos, frame_urls
 from gwm.io import storage
 from gwm.media.images import read_image
-
-
-def touch(root: Path, *names: str) -> None:
-    for name in names:
-        path = root / name
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_bytes(b"x")
+from tests.helpers.input_files import touch
 
 
 def numbered(name: str) -> list[str]:

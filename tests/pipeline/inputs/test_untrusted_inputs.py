@@ -20,7 +20,7 @@ from gwm.inputs.kinds import Source
 from gwm.inputs.reach import Reach, located
 from gwm.inputs.sources import find_images
 from gwm.io import storage
-from tests.web_server import web_server
+from tests.helpers.web_server import web_server
 
 ALLOWS, ADVICE = "decode.trust_lists=true allows", "add decode.trust_lists=false"
 

@@ -10,7 +10,8 @@ import pytest
 
 from gwm.cli.main import main
 from gwm.inputs.web import public_url
-from tests.web_server import web_server
+from tests.helpers.paths import TESTS
+from tests.helpers.web_server import web_server
 
 SAME = {
     "https://h/a.jpg": [
@@ -116,7 +117,7 @@ def test_signatures_are_in_no_output_and_may_change(
 
 def test_an_output_whose_names_have_signatures_goes_on(tmp_path: Path, without_ray: None) -> None:
     """Commit ff6732b has written it, from a server on port 21999, which need not be there now."""
-    released = Path(__file__).parents[2] / "released-ff6732b"
+    released = TESTS / "released/ff6732b"
     shutil.copytree(released / "signed-masks", tmp_path / "masks")
     before = pq.read_table(tmp_path / "masks/shards")
     assert all("FIRST" in name for name in before["source"].to_pylist())

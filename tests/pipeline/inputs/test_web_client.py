@@ -21,7 +21,7 @@ from gwm.inputs.sources import find_images
 from gwm.inputs.web import Downloads, fetch_all, opts_out
 from gwm.io import storage, web_client
 from gwm.io.web_client import is_public, whole_url
-from tests.web_server import WebServer, web_server
+from tests.helpers.web_server import WebServer, web_server
 
 PUBLIC, PRIVATE = "127.0.0.2", "127.0.0.1"
 """The first plays an address of the internet."""

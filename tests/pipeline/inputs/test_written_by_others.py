@@ -19,7 +19,7 @@ import pytest
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import decode_mask
 from gwm.io import storage
-from tests.web_server import web_server
+from tests.helpers.web_server import web_server
 
 NUM_IMAGES = 1200
 WRITE = """

@@ -17,7 +17,7 @@ from gwm.io.s3 import PatientS3
 from gwm.io.s3_listing import S3Listing
 from gwm_model.flow import raft_weights
 from gwm_model.networks import weights
-from tests.web_server import web_server
+from tests.helpers.web_server import web_server
 
 
 def bucket_of(

@@ -19,7 +19,7 @@ from gwm.inputs.kinds import Source
 from gwm.io import retries, s3, storage
 from gwm.media.frames import all_frames
 from gwm.media.video import decode_frames, probe
-from tests.fault_proxy import FaultProxy, Faults, fault_proxy
+from tests.helpers.fault_proxy import FaultProxy, Faults, fault_proxy
 
 PAYLOAD = os.urandom(7 * 2**20 + 1)  # more than a range of reading, more than a part of an upload
 

@@ -17,7 +17,7 @@ from gwm.config import EstimateFlowConfig, PrepareConfig, SegmentConfig
 from gwm.io import config_paths, storage
 from gwm.io.s3 import PatientS3
 from gwm.io.storage_errors import explain
-from tests.fault_proxy import Faults, fault_proxy
+from tests.helpers.fault_proxy import Faults, fault_proxy
 
 
 @pytest.fixture(scope="module")

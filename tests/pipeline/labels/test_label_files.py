@@ -21,7 +21,7 @@ from gwm.labels.label_files.entries import LabelError
 from gwm.labels.truth.datasets import read_object_truth
 from gwm.labels.truth.files import read_label_file, read_yolo_file
 from gwm.labels.truth.objects import cropped_objects
-from tests.pipeline.labels.test_annotations import PATCH, write
+from tests.helpers.annotated_images import PATCH, write
 
 SIZE = 96, 128
 TRIANGLE = [[10, 10], [40, 10], [40, 30]]

@@ -15,8 +15,7 @@ from gwm.inputs.sources import find_images
 from gwm.labels.truth.datasets import read_object_truth
 from gwm.labels.truth.pairing import Pairing
 from gwm.labels.truth.splits import TO_SCORE, TO_TRAIN
-from tests.pipeline.extras.evaluate.test_datasets import BOX, coco, labelme, read, voc, yolo
-from tests.pipeline.labels.test_annotations import (
+from tests.helpers.annotated_images import (
     CORNERS,
     POLYGON,
     assert_examples,
@@ -25,6 +24,7 @@ from tests.pipeline.labels.test_annotations import (
     photograph,
     write,
 )
+from tests.helpers.label_layouts import BOX, coco, labelme, read, voc, yolo
 
 LIMITS = DecodeLimits()
 PIG = {BOX: "pig"}

@@ -16,12 +16,12 @@ import gwm
 from gwm.extras.demo.scenes import render_scene, write_video
 from gwm.formats.dataset import Dataset, kind_of
 from gwm.formats.flow_record import flow_column, has_flow_column
+from tests.helpers.paths import TESTS
 
 pytestmark = pytest.mark.usefixtures("ray_local")
 
-TESTS = Path(__file__).parents[2]
-RELEASED = sorted(record.parent for record in TESTS.glob("released*/**/dataset.json"))
-QUICK = ("released/flow", "released/masks", "released-b294a060/outputs/masks")
+RELEASED = sorted(record.parent for record in TESTS.glob("released/**/dataset.json"))
+QUICK = ("released/fb2ae98/flow", "released/fb2ae98/masks", "released/b294a060/outputs/masks")
 
 
 def released(kind: str) -> list[Any]:
@@ -184,7 +184,7 @@ def test_an_unfinished_job_gets_the_commands_warning(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("gwm.cli.unfinished.SILENT_AFTER_S", 0)  # for a job of another machine
-    gwm.read_flow(TESTS / "released-557ec1a1/jobs/killed")
+    gwm.read_flow(TESTS / "released/557ec1a1/jobs/killed")
     assert "is incomplete, because gwm prepare" in capfd.readouterr().err
 
 

@@ -32,8 +32,8 @@ from gwm_model import Prediction, save_segmenter
 from gwm_model.detector.decoding.merging import HeadViews
 from gwm_model.detector.interface import DecodingRequest
 from gwm_model.detector.objects import Instance
-from tests.pipeline.extras.serve.test_objects_of_models import tiny_segmenter
-from tests.street import street
+from tests.helpers.street import street
+from tests.helpers.tiny_segmenter import tiny_segmenter
 
 SIZE, NUM_FRAMES = (96, 144), 8
 Segment = Callable[..., list[MaskRow]]

@@ -11,7 +11,7 @@ from gwm.io import storage
 from gwm.masks.load_chunk import LoadChunk
 from gwm.media.images import read_image
 from gwm_model.config import RefineConfig
-from tests.fault_proxy import Faults, fault_proxy
+from tests.helpers.fault_proxy import Faults, fault_proxy
 
 
 def write_jpeg_with_orientation(path, image, orientation):

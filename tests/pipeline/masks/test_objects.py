@@ -12,7 +12,7 @@ from gwm.extras.demo.scenes import render_scene
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import MaskRow, decode_mask, encode_mask
 from gwm.released import ImageObjects, VideoObjects, indexed_objects
-from tests.object_scores import object_jaccards
+from tests.helpers.object_scores import object_jaccards
 
 
 def objects_of(row: MaskRow) -> list[np.ndarray]:

@@ -21,8 +21,8 @@ from gwm_model import ObjectFinder, load_segmenter, read_image
 from gwm_model.config import RefineConfig
 from gwm_model.images import decode_image
 from gwm_model.inference.postprocess import NetworkOutput, postprocess
-from tests.pipeline.conftest import pass_stages
-from tests.pretended_gpu import pretended_gpu
+from tests.helpers.pretended_gpu import pretended_gpu
+from tests.helpers.stages import pass_stages
 
 
 def test_masks_refined_apart_are_those_of_the_object_finder(segment_stages, tmp_path):

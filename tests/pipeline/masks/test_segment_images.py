@@ -14,7 +14,7 @@ from gwm.resume.units import Failure
 from gwm_model import ObjectFinder, load_segmenter, read_image
 from gwm_model.config import RefineConfig
 from gwm_model.inference.postprocess import NetworkOutput, quality_of
-from tests.pipeline.conftest import pass_stages
+from tests.helpers.stages import pass_stages
 
 
 def write_pictures(folder, shapes):

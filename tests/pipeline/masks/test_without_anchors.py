@@ -23,10 +23,10 @@ from gwm_model.config import BackboneConfig, RefineConfig, SegmenterConfig
 from gwm_model.flow import shots
 from gwm_model.inference.video_decision import VideoDecision
 from gwm_model.networks.segmenter import Segmenter
-from tests.pipeline.conftest import StagesOfSegment
-from tests.pipeline.extras.evaluate.test_score_sequence import score
-from tests.pretended_gpu import pretended_gpu
-from tests.untrained import with_edges
+from tests.helpers.pretended_gpu import pretended_gpu
+from tests.helpers.scoring_stage import score
+from tests.helpers.stages import StagesOfSegment
+from tests.helpers.untrained import with_edges
 
 SCENES = [render_scene(seed, num_frames=5, height_px=64, width_px=96) for seed in (1, 2)]
 FRAMES = np.concatenate([scene.frames for scene in SCENES])

@@ -15,7 +15,7 @@ from gwm.media import frames, video
 from gwm.media.ffmpeg.pixels import upright
 from gwm.media.runs import keyframes_before
 from gwm.resume.units import Clip
-from tests.numbered_videos import STEP_MS, as_decoded, encoded, number_in, plain_decode, shifted
+from tests.helpers.numbered_videos import STEP_MS, as_decoded, encoded, number_in, plain_decode, shifted
 
 CODECS = {
     ".mp4": ("libx264", "libx265", "mpeg4", "libvpx-vp9"),

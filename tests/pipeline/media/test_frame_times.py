@@ -11,9 +11,8 @@ import numpy as np
 import pytest
 
 from gwm.config import FrameSelection
-from gwm.inputs.kinds import Source
 from gwm.media.ffmpeg.clock import counted_times
-from gwm.media.video import probe
+from tests.helpers.timed_videos import index_of, record
 
 CODECS = {
     "avi": ("mjpeg", "mpeg4", "libx264", "mpeg2video", "ffv1"),
@@ -27,25 +26,6 @@ CODECS = {
     "mpg": ("libx264", "mpeg2video"),
 }
 KINDS = [(suffix, codec) for suffix, codecs in CODECS.items() for codec in codecs]
-
-
-def record(path, codec, ticks, rate=25, b_frames=0):
-    """Ticks are times in 1 / rate seconds."""
-    noise = np.random.default_rng(0).integers(0, 255, (len(ticks), 48, 64, 3), np.uint8)
-    with av.open(str(path), "w") as container:
-        options = {"bf": str(b_frames), "b_strategy": "0", "sc_threshold": "0", "g": "12"}
-        stream = container.add_stream(codec, rate, options)
-        stream.height, stream.width, stream.pix_fmt = 48, 64, "yuvj420p" if codec == "mjpeg" else "yuv420p"
-        for tick, pixels in zip(ticks, noise, strict=True):
-            frame = av.VideoFrame.from_ndarray(pixels)
-            frame.pts = int(tick)
-            container.mux(stream.encode(frame))
-        container.mux(stream.encode())
-    return index_of(path)
-
-
-def index_of(path):
-    return probe(Source(url=str(path), name=path.name, kind="video"))
 
 
 def ffmpeg_times(path):

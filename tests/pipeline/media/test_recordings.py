@@ -24,10 +24,11 @@ from gwm.media.frames import all_frames
 from gwm.media.value_range import value_range
 from gwm.media.video import probe
 from gwm.resume.units import Failure
-from tests.numbered_videos import add_track, encoded, number_in, picture, plain_decode, shifted
+from tests.helpers.numbered_videos import add_track, encoded, number_in, picture, plain_decode, shifted
+from tests.helpers.paths import TESTS
 
 LIMITS = DecodeLimits()
-RELEASED = Path(__file__).parents[2] / "released-b34fb3d"
+RELEASED = TESTS / "released/b34fb3d"
 
 
 @pytest.fixture
@@ -253,7 +254,7 @@ def test_earlier_masks_are_done_again_where_their_frames_were_others(segment_sta
     places = {
         "images": str(tmp_path / "videos"),
         "output": masks.url,
-        "model": str(RELEASED.with_name("released") / "model"),
+        "model": str(RELEASED.with_name("fb2ae98") / "model"),
     }
     config = SegmentConfig(**places, chunk_images=4, precision="float32", write_files=False)
     done = {outcome.source for outcome in segment_stages.run(config) if outcome.entry}

@@ -4,7 +4,6 @@ import shutil
 import tarfile
 import zipfile
 from dataclasses import replace
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -28,11 +27,11 @@ from gwm.media.video import probe
 from gwm.resume.to_do import JobInputs
 from gwm.resume.units import Input
 from gwm_model import read_image
-from tests.numbered_videos import number_in, picture
-from tests.pipeline.conftest import pass_stages
+from tests.helpers.numbered_videos import number_in, picture
+from tests.helpers.paths import TESTS
+from tests.helpers.stages import pass_stages
 
 LIMITS = DecodeLimits()
-TESTS = Path(__file__).parents[2]
 
 
 @pytest.fixture
@@ -184,7 +183,7 @@ def test_commands_and_python_see_the_same_and_say_how(videos, segment_stages):
 def old_outputs(tmp_path):
     """A copy of what 043925b6 made of TIFFs, as if it had made it here."""
     say_once.cache_clear()
-    shutil.copytree(TESTS / "released-043925b6" / "tiff", tmp_path, dirs_exist_ok=True)
+    shutil.copytree(TESTS / "released/043925b6" / "tiff", tmp_path, dirs_exist_ok=True)
     for description in tmp_path.glob("*/dataset.json"):
         description.write_text(description.read_text().replace("/tiff", str(tmp_path)))
 
@@ -194,7 +193,7 @@ def test_earlier_masks_of_tiffs_and_their_archives_are_done_again_once(
     old_outputs, segment_stages, tmp_path, capsys
 ):
     config = segment_stages.config(
-        model=str(TESTS / "released" / "model"), chunk_images=4, precision="float32"
+        model=str(TESTS / "released/fb2ae98" / "model"), chunk_images=4, precision="float32"
     )
     export(
         ExportConfig(
@@ -233,10 +232,10 @@ def test_earlier_flow_of_tiffs_is_done_again(old_outputs, stages):
 def guessed_output(tmp_path, segment_stages):
     """The config of a copy of the masks that 58b494cd made of TIFFs, as if it had made them here."""
     say_once.cache_clear()
-    shutil.copytree(TESTS / "released-58b494cd" / "tiffs", tmp_path, dirs_exist_ok=True)
+    shutil.copytree(TESTS / "released/58b494cd" / "tiffs", tmp_path, dirs_exist_ok=True)
     record = tmp_path / "masks" / "dataset.json"
     record.write_text(record.read_text().replace("/tiffs", str(tmp_path)))
-    model = str(TESTS / "released" / "model")
+    model = str(TESTS / "released/fb2ae98" / "model")
     return segment_stages.config(model=model, chunk_images=16, precision="float32")
 
 

@@ -19,10 +19,9 @@ from gwm.common.errors import GwmError
 from gwm.config import SegmentConfig
 from gwm.io import storage
 from gwm.resume.verify import verify
-from tests.pipeline.conftest import StagesOfPrepare, StagesOfSegment, moving_texture
-from tests.pipeline.inputs.test_left_out import encoded
-from tests.pipeline.inputs.test_published import Said, pack, put, rows
-from tests.web_server import web_server
+from tests.helpers.input_files import Said, encoded, pack, put, rows
+from tests.helpers.stages import StagesOfPrepare, StagesOfSegment, moving_texture
+from tests.helpers.web_server import web_server
 
 pytestmark = pytest.mark.usefixtures("without_ray")
 LAYOUTS = [

@@ -12,8 +12,8 @@ import yaml
 from PIL import Image
 
 from gwm.cli.main import main
+from tests.helpers.paths import PROJECT
 
-PROJECT = Path(__file__).parents[3]
 QUICK = ["refine.method=none", "write_files=false", "report.num_samples=0", "tracking.uri=none"]
 
 pytestmark = pytest.mark.usefixtures("without_ray")

@@ -8,7 +8,6 @@ from typing import Any
 
 import cv2
 import numpy as np
-import pyarrow.parquet as pq
 import pytest
 
 from gwm.cli.main import main
@@ -19,18 +18,9 @@ from gwm.formats.flow_record import BACKGROUND, NEARBY
 from gwm.resume.budget import FramesOfClips, levelled, passes
 from gwm.resume.verify import verify
 from gwm_model.flow.stillness import is_motionless
+from tests.helpers.frame_budget import prepare
 
 pytestmark = pytest.mark.usefixtures("without_ray")
-
-
-def prepare(folder: Path, *words: str) -> tuple[dict[str, Any], set[tuple[str, int]]]:
-    """The summary, and the frames that have flow."""
-    plain = ["estimate_flow.estimator=dis", "decode.short_side_px=null"]
-    assert main(["prepare", str(folder / "videos"), str(folder / "flow"), *plain, *words]) == 0
-    rows = pq.read_table(folder / "flow/shards", columns=["video", "frame_index"]).to_pylist()
-    frames = {(row["video"], row["frame_index"]) for row in rows}
-    assert len(frames) == len(rows)
-    return json.loads((folder / "flow/summary.json").read_text()), frames
 
 
 def still(num_frames: int, noise: float = 3.0) -> np.ndarray:

@@ -26,7 +26,8 @@ from gwm.formats import input_index
 from gwm.formats.dataset import Dataset
 from gwm.io import storage
 from gwm.tracking.mlflow_run import follow_store
-from tests.pipeline.conftest import StagesOfPrepare, StagesOfSegment, moving_texture
+from tests.helpers.paths import TESTS
+from tests.helpers.stages import StagesOfPrepare, StagesOfSegment, moving_texture
 
 pytestmark = pytest.mark.usefixtures("without_ray")
 Run = Callable[..., tuple[int, list[str]]]
@@ -119,7 +120,7 @@ def test_an_export_finds_the_images_that_moved_with_the_masks(project: Path, run
 def test_a_model_knows_the_images_it_was_trained_on_in_another_place(
     dinov2_weights: str, tmp_path: Path
 ) -> None:
-    shutil.copytree(Path(__file__).parents[2] / "released/photos", tmp_path / "first/in")
+    shutil.copytree(TESTS / "released/fb2ae98/photos", tmp_path / "first/in")
 
     def adapted(images: str, model: str) -> dict[str, Any]:
         small = ["segmenter.height_px=56", "segmenter.width_px=84", "report.num_samples=0"]

@@ -14,7 +14,7 @@ from gwm.formats.manifest import ShardEntry, input_key
 from gwm.resume.moves import with_inputs_nearby
 from gwm.resume.to_do import JobInputs
 from gwm.resume.units import Outcome
-from tests.pipeline.resume.test_to_do import write_photograph
+from tests.helpers.input_files import write_photograph
 
 TRIP = "trip to Rome"
 NAMES = {f"{TRIP}/{name}" for name in ("1.jpg", "back to back.png", "forum.jpg")}

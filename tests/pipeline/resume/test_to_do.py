@@ -6,8 +6,6 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-import cv2
-import numpy as np
 import pytest
 
 from gwm.config import PrepareConfig
@@ -17,12 +15,7 @@ from gwm.resume import to_do
 from gwm.resume.reconcile import Reconciler
 from gwm.resume.units import Input, Outcome
 from gwm.resume.verify import verify
-
-
-def write_photograph(path: Path, side: int = 20) -> None:
-    path.parent.mkdir(parents=True, exist_ok=True)
-    noise = np.random.default_rng(side).integers(0, 255, (side, side + 4, 3), np.uint8)
-    assert cv2.imwrite(str(path), noise)
+from tests.helpers.input_files import write_photograph
 
 
 @pytest.fixture

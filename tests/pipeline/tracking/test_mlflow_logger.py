@@ -17,7 +17,7 @@ from gwm.formats.dataset import Dataset
 from gwm.io import storage
 from gwm.media.pictures import encode_jpeg
 from gwm.tracking.mlflow_logger import MlflowLogger
-from tests.fault_proxy import Faults, fault_proxy
+from tests.helpers.fault_proxy import Faults, fault_proxy
 
 
 @pytest.fixture(autouse=True)

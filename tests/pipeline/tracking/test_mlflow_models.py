@@ -40,6 +40,7 @@ from gwm.io import storage
 from gwm.tracking.mlflow_logger import MlflowLogger, artifact_location
 from gwm.tracking.mlflow_models import REQUIREMENTS, _requirement
 from gwm.tracking.registered_model import model_folder, with_model_at_hand
+from tests.helpers.paths import TESTS
 
 
 @pytest.fixture(autouse=True)
@@ -232,7 +233,7 @@ def test_a_failed_registration_has_its_reason_and_a_rerun_repairs_it(
     ]
     if command == "segment":
         request.getfixturevalue("dinov2_weights")
-        words = [str(Path(__file__).parents[2] / "released/elk.jpg")]
+        words = [str(TESTS / "released/fb2ae98/elk.jpg")]
     words = [
         command,
         *words,
@@ -258,7 +259,7 @@ def test_a_failed_registration_has_its_reason_and_a_rerun_repairs_it(
 
 
 SHORT = ("segmenter.architecture=unet", "segmenter.hidden_channels=8", "num_steps=1", "batch_size=1")
-PHOTO = Path(__file__).parents[2] / "released/elk.jpg"
+PHOTO = TESTS / "released/fb2ae98/elk.jpg"
 
 
 @pytest.mark.slow

@@ -27,9 +27,9 @@ from gwm.training.pseudo_labels import PseudoLabels
 from gwm.training.sample_cache import SampleCache, nameless_file
 from gwm_model import load_segmenter
 from gwm_model.scene.background import Background
-from tests import default_model
-from tests.pipeline.conftest import StagesOfPrepare, pass_stages
-from tests.pretended_gpu import pretended_gpu
+from tests.helpers import default_model
+from tests.helpers.pretended_gpu import pretended_gpu
+from tests.helpers.stages import StagesOfPrepare, pass_stages
 
 SCENE = render_scene(0, height_px=64, width_px=96)
 

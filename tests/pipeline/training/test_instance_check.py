@@ -14,7 +14,7 @@ from gwm_model.detector.labels.image import IGNORED, LabelledImage
 from gwm_model.detector.labels.sam import Outlines, labels_for_scoring
 from gwm_model.detector.objects import Instance
 from gwm_model.detector.settings import Calibration, HeadSettings
-from tests.gwm_model.detector.test_labels import crop_of, squares
+from tests.helpers.squares import crop_of, squares
 
 MOVING = (10, 10, 20)
 ELSEWHERE = [(left, top, 10) for left in (40, 60, 80) for top in (40, 70)]

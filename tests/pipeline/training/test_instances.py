@@ -28,10 +28,10 @@ from gwm_model import load_object_finder
 from gwm_model.detector.loss import InstanceLoss
 from gwm_model.detector.network import InstanceHead
 from gwm_model.postprocessing.sam import Sam
-from tests import default_model
-from tests.pipeline.conftest import StagesOfPrepare
-from tests.pipeline.training.test_reruns import drop_record_keys
-from tests.pretended_gpu import pretended_gpu
+from tests.helpers import default_model
+from tests.helpers.pretended_gpu import pretended_gpu
+from tests.helpers.stages import StagesOfPrepare
+from tests.helpers.trainings import drop_record_keys, no_sam
 
 SIZE = {"height_px": 64, "width_px": 96}
 OPTIONS = (
@@ -133,10 +133,6 @@ class DiscSam(Sam):
         x, y = 32 * prompts.reshape(len(prompts), -1, 2).mean(1).T[..., None, None, None]
         logits = 20 * (2.2 - np.hypot(np.arange(32) + 0.5 - x, np.arange(32)[:, None] + 0.5 - y))
         return logits.repeat(3, 1).astype(np.float32), np.full((len(prompts), 3), 0.9)
-
-
-def no_sam(*_: object) -> Sam:
-    raise ValueError("It cannot be downloaded.")
 
 
 def test_sam_teaches_a_crowd_and_a_rerun_keeps_to_its_labels(

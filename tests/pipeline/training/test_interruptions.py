@@ -29,11 +29,12 @@ from gwm.training.job import begin_training
 from gwm.training.log import divergence_warning
 from gwm_model import load_segmenter
 from gwm_model.config import SegmenterConfig
-from tests.few_workers import words_of
-from tests.pipeline.conftest import StagesOfPrepare
+from tests.helpers.few_workers import words_of
+from tests.helpers.paths import TESTS
+from tests.helpers.stages import StagesOfPrepare
 
 pytestmark = pytest.mark.usefixtures("without_ray")
-PHOTO = str(Path(__file__).parents[2] / "released/photos/duck.jpg")
+PHOTO = str(TESTS / "released/fb2ae98/photos/duck.jpg")
 
 
 @pytest.fixture

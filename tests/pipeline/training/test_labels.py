@@ -28,8 +28,8 @@ from gwm.training.pseudo_labels import PseudoLabels
 from gwm.training.validation import validation_frames
 from gwm_model.learning.labeller import FrameLabel
 from gwm_model.scene.background import Background
-from tests.fixed_camera import footage
-from tests.pipeline.conftest import StagesOfPrepare
+from tests.helpers.fixed_camera import footage
+from tests.helpers.stages import StagesOfPrepare
 
 MASK_SIZE, CPU = (32, 48), torch.device("cpu")
 

@@ -29,8 +29,8 @@ from gwm.training.batches import BatchLoader
 from gwm_model import load_segmenter
 from gwm_model.config import SegmenterConfig
 from gwm_model.extras.export import export_onnx
-from tests import default_model
-from tests.fixed_camera import footage, scenery
+from tests.helpers import default_model
+from tests.helpers.fixed_camera import footage, scenery
 
 NUM_VIDEOS = 8
 pytestmark = pytest.mark.usefixtures("without_ray")

@@ -17,7 +17,7 @@ from mlflow import MlflowClient
 from gwm.commands.train import train
 from gwm.common.errors import GwmError
 from gwm.config import TrainConfig
-from tests.few_workers import words_of
+from tests.helpers.few_workers import words_of
 
 pytestmark = pytest.mark.slow
 

@@ -14,9 +14,9 @@ from gwm.training.job import begin_training
 from gwm.training.split import split_videos, with_recordings
 from gwm_model import load_segmenter
 from gwm_model.networks.object_probe import TRUSTED_VIDEOS
-from tests import default_model
-from tests.fixed_camera import footage
-from tests.pipeline.conftest import StagesOfPrepare
+from tests.helpers import default_model
+from tests.helpers.fixed_camera import footage
+from tests.helpers.stages import StagesOfPrepare
 
 pytestmark = pytest.mark.usefixtures("without_ray")
 

@@ -1,6 +1,5 @@
 """What a rerun of gwm train does after its flow or its validation images have changed, or are not named again."""
 
-import json
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -22,6 +21,7 @@ from gwm.tracking.mlflow_logger import MlflowLogger
 from gwm.training import loop
 from gwm.training.job import begin_training, planned_training
 from gwm_model import load_segmenter
+from tests.helpers.trainings import drop_record_keys
 
 pytestmark = pytest.mark.usefixtures("without_ray")
 
@@ -153,15 +153,6 @@ def test_mlflow_lists_each_flow_dataset(
 )
 def test_default_steps_follow_the_batch_size(num_frames: int, batch_size: int, num_steps: int) -> None:
     assert steps_for(num_frames, has_probe=True, batch_size=batch_size) == num_steps
-
-
-def drop_record_keys(output: Path | str, *keys: str) -> None:
-    """Makes an output's dataset.json that of a version which did not know these keys."""
-    file = Path(output, "dataset.json")
-    record = json.loads(file.read_text())
-    for key in keys:
-        del record[key]
-    file.write_text(json.dumps(record))
 
 
 @pytest.mark.parametrize(

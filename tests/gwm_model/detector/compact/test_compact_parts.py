@@ -29,7 +29,7 @@ from gwm_model.detector.objects import Category, Instance
 from gwm_model.inference import compact_predictor
 from gwm_model.inference.compact_predictor import CompactPredictor
 from gwm_model.postprocessing.components import iou
-from tests.pretended_gpu import pretended_gpu
+from tests.helpers.pretended_gpu import pretended_gpu
 
 CLASSES = (Category(3, "cell"), Category(7, "platelet"))
 

@@ -30,7 +30,7 @@ from gwm_model.detector.settings import calibrated_confidence
 from gwm_model.extras.export_compact import onnx_network_file
 from gwm_model.inference import compact_predictor
 from gwm_model.inference.compact_predictor import CompactPredictor
-from tests.conftest import missing_download
+from tests.helpers.servers import missing_download
 
 CLASSES = (Category(1, "horse"), Category(2, "rider"))
 SIDE_PX = 128

@@ -19,7 +19,7 @@ from gwm_model.detector.compact.sampling import CropSampler, PieceEntry
 from gwm_model.detector.compact.scale import Pyramid, choose_pyramid
 from gwm_model.detector.compact.workers import share_batch_norm
 from gwm_model.detector.labels.image import LabelledImage
-from tests.street import street, walkers
+from tests.helpers.street import street, walkers
 
 BATCH_SIZE = 4
 

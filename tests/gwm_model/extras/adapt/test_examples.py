@@ -12,7 +12,7 @@ from gwm_model.config import BackboneConfig, RefineConfig, SegmenterConfig
 from gwm_model.extras.adapt.examples import Example, ExampleLearner, typical_images
 from gwm_model.networks.heads import PeakedProbe
 from gwm_model.networks.segmenter import Segmenter, general_segmenter
-from tests.spotted import spotted
+from tests.helpers.spotted import spotted
 
 
 @pytest.fixture(scope="module")

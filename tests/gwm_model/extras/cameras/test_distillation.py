@@ -9,7 +9,7 @@ from gwm_model.extras.cameras import distillation
 from gwm_model.extras.cameras.student import Student
 from gwm_model.extras.cameras.views import thumbnail
 from gwm_model.postprocessing.components import iou
-from tests.pretended_gpu import pretended_gpu
+from tests.helpers.pretended_gpu import pretended_gpu
 
 SIDE = 32
 SECTION = 16

@@ -6,7 +6,7 @@ import pytest
 from gwm_model.extras.cameras.pseudo_label_training import zoom_for
 from gwm_model.extras.cameras.views import find_views, main_view, nearest_views, thumbnail
 from gwm_model.scene.background import Background
-from tests.fixed_camera import SIZE, footage, scenery
+from tests.helpers.fixed_camera import SIZE, footage, scenery
 
 
 def thumbnails(frames):

@@ -25,10 +25,10 @@ from gwm.report.samples import varied_rows
 from gwm_model import load_segmenter
 from gwm_model.detector.examples import FIT, Expectation
 from gwm_model.images import as_pixels
-from tests.pipeline.extras.evaluate.test_datasets import BOX, IMAGES, LABELS, LAYOUTS, coco
-from tests.pipeline.extras.evaluate.test_objects_of_masks import corners, drawn, row_of, scored
-from tests.pipeline.labels.test_annotations import write
-from tests.spotted import spotted
+from tests.helpers.annotated_images import write
+from tests.helpers.label_layouts import BOX, IMAGES, LABELS, LAYOUTS, coco
+from tests.helpers.scored_objects import corners, drawn, row_of, scored
+from tests.helpers.spotted import spotted
 
 
 def segment_config(folder: Path, **options: Any) -> SegmentConfig:

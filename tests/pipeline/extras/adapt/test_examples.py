@@ -23,8 +23,8 @@ from gwm.io import storage
 from gwm.media.pictures import encode_mask_png, encode_png
 from gwm_model import Segmenter
 from gwm_model.config import BackboneConfig, SegmenterConfig, Supervision
-from tests.pipeline.inputs.test_archives import write_tar
-from tests.spotted import spotted
+from tests.helpers.input_files import write_tar
+from tests.helpers.spotted import spotted
 
 LIMITS = DecodeLimits()
 SQUARE = np.pad(np.ones((20, 30), np.bool_), ((8, 20), (10, 24)))

@@ -30,6 +30,7 @@ from gwm.formats.flow_reader import FrameReader, open_flow_dataset
 from gwm.inputs import sandbox
 from gwm.tracking.mlflow_logger import MlflowLogger
 from gwm_model.config import BackboneConfig, SegmenterConfig
+from tests.helpers.paths import TESTS
 
 SMALL = SegmenterConfig(
     backbone=BackboneConfig(name="resnet18", weights="none", blocks=(0,)),
@@ -145,7 +146,7 @@ def test_jobs_inside_a_command_get_its_device_and_placement() -> None:
     assert {(each.device, each.placement.address) for each in (prepare, train)} == {("cuda", "head:6379")}
 
 
-MERGING_MODEL = Path(__file__).parents[3] / "released/model"
+MERGING_MODEL = TESTS / "released/fb2ae98/model"
 
 
 @pytest.mark.parametrize(
@@ -175,7 +176,7 @@ def photos(folder: Path, dinov2_weights: str) -> None:
     """Two photographs in place of the video."""
     Path("in/clip.mp4").unlink()
     for name in ("apple", "duck"):
-        shutil.copy(Path(__file__).parents[3] / f"released/photos/{name}.jpg", "in")
+        shutil.copy(TESTS / f"released/fb2ae98/photos/{name}.jpg", "in")
 
 
 def test_an_output_of_another_model_is_refused_before_one_is_learned_for_it(

@@ -18,7 +18,8 @@ from gwm.extras.demo.demo import demo
 from gwm.extras.demo.networks import VALUES, prepare_config, train_config
 from gwm.extras.demo.scenes import render_scene, write_video
 from gwm_model.config import SegmenterConfig
-from tests import few_workers
+from tests.helpers import few_workers
+from tests.helpers.paths import PROJECT
 
 FLOW, MODEL = ["videos=a", "output=b"], ["flow=a", "output=b"]
 
@@ -106,7 +107,7 @@ def small_demo(no_weights: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     """Two small scenes, a few steps and few workers."""
     values = tmp_path / "conf"
     values.mkdir()
-    for path in (Path(__file__).parents[4] / VALUES).iterdir():
+    for path in (PROJECT / VALUES).iterdir():
         (values / path.name).write_text(path.read_text())
     (values / "train.yaml").write_text(
         "segmenter: {architecture: unet, hidden_channels: 8, height_px: 32, width_px: 48}\n"

@@ -32,10 +32,11 @@ from gwm.extras.demo.networks import paper_flow, paper_segmenter
 from gwm.formats.dataset import Dataset
 from gwm_model.flow import raft_weights
 from gwm_model.networks import weights
-from tests import few_workers
-from tests.pipeline.tour import answer
+from tests.helpers import few_workers
+from tests.helpers.paths import PROJECT
+from tests.helpers.tour import answer
 
-CONFIGS = Path(__file__).parents[4] / "conf"
+CONFIGS = PROJECT / "conf"
 
 
 class WeightsServer(BaseHTTPRequestHandler):

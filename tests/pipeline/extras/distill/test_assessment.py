@@ -25,7 +25,7 @@ from gwm_model.detector.compact.scale import Pyramid
 from gwm_model.detector.labels.boxes import BoxExample
 from gwm_model.detector.objects import Category, Instance
 from gwm_model.images import encode_image
-from tests.pipeline.extras.export.test_labels import SIZE, drawn, row_of
+from tests.helpers.written_masks import SIZE, drawn, row_of
 
 WEST, EAST, TAG = CLASSES = Category(1, "west"), Category(2, "east"), Category(3, "tag")
 TRUE = {0: WEST, 10: WEST, 20: EAST, 30: EAST, 40: TAG}

@@ -20,7 +20,6 @@ import pyarrow as pa
 import pytest
 
 import gwm
-from gwm.cli.main import main
 from gwm.common.torch_setup import keeping_torch_settings
 from gwm.config import DistillConfig
 from gwm.extras.demo.scenes import write_video
@@ -40,51 +39,22 @@ from gwm_model.detector.compact.recipes import LIGHT
 from gwm_model.detector.compact.scale import Pyramid
 from gwm_model.detector.objects import Category
 from gwm_model.networks.segmenter import general_segmenter
-from tests.conftest import missing_download
-from tests.discs import Discs, discs_and_squares
-from tests.pipeline.extras.serve.test_objects_of_models import served
-from tests.pipeline.test_guides import BLOCKS
-from tests.pipeline.test_learned_objects import objects_of, rows_of, scores_of
-from tests.pipeline.training.test_instances import no_sam
+from tests.helpers.distillation import run, shapes, summary_of, write_shapes
+from tests.helpers.found_objects import objects_of, rows_of, scores_of
+from tests.helpers.guide_blocks import BLOCKS
+from tests.helpers.paths import TESTS
+from tests.helpers.servers import missing_download
+from tests.helpers.tiny_segmenter import served
+from tests.helpers.trainings import no_sam
 
 pytestmark = pytest.mark.usefixtures("without_ray")
 
-CATEGORIES = {4: "disc", 9: "square"}
 OPTIONS = ("max_frames=12", "num_steps=100", "batch_size=4")
-
-
-def shapes(seed: int) -> Discs:
-    return discs_and_squares(seed, side_px=144, radius_px=14, num_discs=3 + seed % 4)
-
-
-def write_shapes(folder: Path, seeds: range) -> dict[str, Any]:
-    """Writes images, and returns their boxes in COCO's format."""
-    folder.mkdir(exist_ok=True)
-    categories = [{"id": number, "name": name} for number, name in CATEGORIES.items()]
-    coco: dict[str, list[Any]] = {"images": [], "annotations": [], "categories": categories}
-    for seed in seeds:
-        image, *by_class = shapes(seed)
-        name = f"{chr(ord('a') + seed)}.png"
-        cv2.imwrite(str(folder / name), image[..., ::-1])
-        coco["images"].append({"id": seed, "file_name": name})
-        for number, boxes in zip(CATEGORIES, by_class, strict=True):
-            for left, top, right, bottom in boxes.tolist():
-                bbox = [left, top, right - left, bottom - top]
-                coco["annotations"].append({"image_id": seed, "category_id": number, "bbox": bbox})
-    return coco
-
-
-def run(*words: object) -> int:
-    return main([*map(str, words)])
 
 
 def distill_examples(folder: Path, *options: str) -> int:
     places = folder / "inputs", folder / "detector", f"model={folder}/start", f"examples={folder}/boxes.json"
     return run("distill", *places, *OPTIONS, *options)
-
-
-def summary_of(output: Path | str) -> dict[str, Any]:
-    return storage.read_json(f"{output}/summary.json")
 
 
 @pytest.fixture(scope="module")
@@ -209,7 +179,7 @@ def test_only_images_unlike_the_inputs_are_warned_of(folder: Path, tmp_path: Pat
     assert "unfamiliar_images" not in gwm.segment(
         folder / "inputs/d.png", tmp_path / "known", model=folder / "detector"
     )
-    photograph = Path(__file__).parents[3] / "released/photos/duck.jpg"
+    photograph = TESTS / "released/fb2ae98/photos/duck.jpg"
     assert (
         run("segment", photograph, tmp_path / "other", f"model={folder}/detector", "refine.method=none") == 0
     )
@@ -345,9 +315,7 @@ def test_classes_and_many_examples_give_a_light_network_more_crops_of_examples(
 def test_a_distillation_that_58b494cd_began_ends_with_the_light_network(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    shutil.copytree(
-        Path(__file__).parents[3] / "released-58b494cd/distillation", tmp_path, dirs_exist_ok=True
-    )
+    shutil.copytree(TESTS / "released/58b494cd/distillation", tmp_path, dirs_exist_ok=True)
     for record in tmp_path.rglob("dataset.json"):
         record.write_text(record.read_text().replace("/distillation", str(tmp_path)))
     monkeypatch.setattr(examples, "FIT", replace(examples.FIT, num_composites=2, num_steps=2))

@@ -35,9 +35,10 @@ from gwm_model.detector.compact.recipes import LIGHT, RESNET
 from gwm_model.detector.training import new_head
 from gwm_model.networks.segmenter import general_segmenter
 from gwm_model.postprocessing.boxes import ious
-from tests.pipeline.extras.distill.test_distill import run, summary_of
-from tests.pipeline.training.test_reruns import drop_record_keys
-from tests.street import street, walkers
+from tests.helpers.distillation import run, summary_of
+from tests.helpers.paths import TESTS
+from tests.helpers.street import street, walkers
+from tests.helpers.trainings import drop_record_keys
 
 pytestmark = pytest.mark.usefixtures("without_ray")
 
@@ -71,7 +72,7 @@ def test_motion_teaches_what_the_teacher_misses_and_only_stills_of_its_scene_are
     write_street(tmp_path / "inputs/street.mp4")
     for name, time_of_still in (("early", 70), ("late", 75)):
         cv2.imwrite(str(tmp_path / f"inputs/{name}.png"), street(time_of_still)[..., ::-1])
-    shutil.copy(Path(__file__).parents[3] / "released/photos/duck.jpg", tmp_path / "inputs")
+    shutil.copy(TESTS / "released/fb2ae98/photos/duck.jpg", tmp_path / "inputs")
     options = "max_frames=12", "num_steps=120", "batch_size=4", "tracking.uri=none"
     assert run("distill", tmp_path / "inputs", tmp_path / "detector", blind_teacher, *options) == 0
 

@@ -22,11 +22,11 @@ from gwm.extras.distill.plan import checked_examples
 from gwm_model.detector import examples
 from gwm_model.detector.compact.mobilenet import published_mobilenet
 from gwm_model.postprocessing.sam import Outline
-from tests.conftest import missing_download
-from tests.pipeline.extras.distill.test_distill import run, shapes, summary_of, write_shapes
-from tests.pipeline.test_guides import BLOCKS, EXAMPLES
-from tests.pipeline.test_learned_objects import scores_of
-from tests.pipeline.training.test_instances import no_sam
+from tests.helpers.distillation import run, shapes, summary_of, write_shapes
+from tests.helpers.found_objects import scores_of
+from tests.helpers.guide_blocks import BLOCKS, EXAMPLES
+from tests.helpers.servers import missing_download
+from tests.helpers.trainings import no_sam
 
 pytestmark = pytest.mark.usefixtures("without_ray")
 

@@ -14,9 +14,9 @@ from pycocotools.cocoeval import COCOeval
 from gwm.cli.final_summary import result_lines
 from gwm.labels.truth.objects import corners_of
 from gwm_model.detector.objects import Category
-from tests.pipeline import tour
-from tests.pipeline.classes import CLASSES, masks_with_classes, row_with_classes
-from tests.pipeline.extras.export.test_labels import SIZE
+from tests.helpers import tour
+from tests.helpers.classes import CLASSES, masks_with_classes, row_with_classes
+from tests.helpers.written_masks import SIZE
 
 pytestmark = pytest.mark.usefixtures("without_ray")
 

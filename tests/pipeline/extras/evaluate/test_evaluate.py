@@ -12,7 +12,7 @@ from gwm.config import EvaluateConfig, TrackingConfig
 from gwm.extras.demo.scenes import render_scene, write_davis_layout
 from gwm.extras.evaluate.evaluate import evaluate
 from gwm_model.config import RefineConfig
-from tests import few_workers
+from tests.helpers import few_workers
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ import pytest
 
 from gwm.config import EvaluateConfig
 from gwm.extras.evaluate.evaluate import evaluate
-from tests.pipeline.labels.test_annotations import write
+from tests.helpers.annotated_images import write
 
 pytestmark = pytest.mark.usefixtures("without_ray")
 

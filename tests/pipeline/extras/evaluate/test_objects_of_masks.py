@@ -20,24 +20,22 @@ from pycocotools.cocoeval import COCOeval
 from gwm.cli.final_summary import result_lines
 from gwm.common.errors import GwmError
 from gwm.common.fingerprint import result_values
-from gwm.config import DecodeLimits, EvaluateConfig, ExportConfig, ReportConfig, SegmentConfig
-from gwm.extras.evaluate.evaluate import evaluate
+from gwm.config import DecodeLimits, ExportConfig, SegmentConfig
 from gwm.extras.evaluate.objects.truth import find_object_truth
 from gwm.extras.export.export import WITH_OBJECTS, export
 from gwm.formats.comparison import NEW_SCENE_MARGIN, suggested_threshold
 from gwm.formats.dataset import Dataset
-from gwm.formats.masks import MASK_SCHEMA_VERSION, MaskRow, encode_mask, mask_table
+from gwm.formats.masks import MASK_SCHEMA_VERSION, MaskRow, mask_table
 from gwm.formats.objects import ObjectList
 from gwm.media.frames import FrameList
 from gwm.media.pictures import BOX_COLOUR
 from gwm.report.draw import draw_samples
 from gwm.report.page import Sample
 from gwm.tracking.mlflow_logger import MlflowLogger
+from tests.helpers.scored_objects import HEIGHT, SIZE, WIDTH, Box, corners, drawn, row_of, scored
 
 pytestmark = pytest.mark.usefixtures("without_ray")
 
-Box = tuple[int, int, int, int]
-SIZE = HEIGHT, WIDTH = 80, 100
 FOUND: dict[str, dict[Box, float]] = {
     "a.png": {(10, 10, 20, 20): 0.9, (30, 10, 20, 16): 0.6, (70, 50, 10, 10): 0.5, (10, 50, 20, 20): 0.2},
     "b.png": {(40, 40, 30, 20): 0.8, (2, 2, 6, 6): 0.7},
@@ -56,29 +54,6 @@ CROWD = 0, 0, 20, 20
 @pytest.fixture(autouse=True)
 def _untracked(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MLFLOW_TRACKING_URI", "none")
-
-
-def drawn(*boxes: Box) -> np.ndarray:
-    mask = np.zeros(SIZE, bool)
-    for x, y, width, height in boxes:
-        mask[y : y + height, x : x + width] = True
-    return mask
-
-
-def row_of(source: str, objects: dict[Box, float]) -> MaskRow:
-    """Only the first image has a foreground mask."""
-    mask = drawn(*objects) if source == "a.png" else drawn()
-    return MaskRow(
-        source=source,
-        height_px=HEIGHT,
-        width_px=WIDTH,
-        mask_rle=encode_mask(mask),
-        area_fraction=float(mask.mean()),
-        quality=0.25 if mask.any() else 0.0,
-        object_ids=[*range(1, len(objects) + 1)],
-        objects_rle=[encode_mask(drawn(box)) for box in objects],
-        object_confidences=[*objects.values()],
-    )
 
 
 ROWS = [row_of(*each) for each in FOUND.items()]
@@ -177,11 +152,6 @@ def test_masks_without_confidences_export_without_them(own_column: bool, tmp_pat
         exported(masks, "coco", min_confidence=0.5)
 
 
-def corners(box: Box) -> list[int]:
-    x, y, width, height = box
-    return [x, y, x + width, y, x + width, y + height, x, y + height]
-
-
 def write_coco(path: Path, *, with_masks: bool = False, with_crowd: bool = True) -> Path:
     objects = [(number, box, 0) for number, boxes in enumerate(TRUE.values()) for box in boxes]
     annotations = [
@@ -195,13 +165,6 @@ def write_coco(path: Path, *, with_masks: bool = False, with_crowd: bool = True)
         json.dumps({"images": images, "annotations": annotations, "categories": [{"id": 1}, {"id": 2}]})
     )
     return path
-
-
-def scored(masks: str, data: Path, num_samples: int = 0, **options: Any) -> dict[str, Any]:
-    report = ReportConfig(num_samples=num_samples)
-    return evaluate(
-        EvaluateConfig(masks=masks, data=str(data), output=f"{masks}-scores", report=report, **options)
-    )
 
 
 def test_scores_are_those_of_pycocotools_and_are_everywhere(

@@ -18,7 +18,7 @@ from gwm.extras.evaluate.table import protocol_means, score_summary, score_table
 from gwm.report.curves import j_curve, loss_curve
 from gwm.report.draw import DrawSample
 from gwm_model.images import decode_image
-from tests.pipeline.conftest import pass_stages
+from tests.helpers.stages import pass_stages
 
 LIMITS = DecodeLimits()
 

@@ -7,17 +7,11 @@ import pytest
 import torch
 
 from gwm.config import EvaluateConfig
-from gwm.engine.resolve import resolve
-from gwm.extras.evaluate.layouts import read_layout
 from gwm.extras.evaluate.metrics import jaccard, mask_scores
-from gwm.extras.evaluate.plan import ScoredFrames, plan_scores
-from gwm.extras.evaluate.predictions import find_predictions
-from gwm.extras.evaluate.score_model import ScoreModel, protocol_scores
-from gwm.extras.evaluate.score_sequence import ScoreMasks
-from gwm.formats.model import Model
+from gwm.extras.evaluate.score_model import protocol_scores
 from gwm_model import choose_foreground, merge_regions
 from gwm_model.config import RefineConfig
-from tests.pipeline.conftest import pass_stages
+from tests.helpers.scoring_stage import score
 
 
 def write(path, image):
@@ -37,20 +31,6 @@ def davis(root, frames=6):
         write(root / f"Annotations/480p/v/{number:05d}.png", mask)
         write(root / f"JPEGImages/480p/v/{number:05d}.png", np.stack([mask, 255 - mask, mask // 2], -1))
     return str(root)
-
-
-def score(config) -> ScoredFrames:
-    """What the command's stage makes of the only sequence, or of all images."""
-    predictions = model = None
-    if config.masks is not None:
-        predictions = find_predictions(config.masks, config.decode)
-    else:
-        model = Model.open(config.model)
-    job = resolve("evaluate", config, None, model=model)
-    stage = ScoreModel(job) if predictions is None else ScoreMasks(job, predictions)
-    planned = plan_scores(config, read_layout(config.dataset, config.data), predictions)
-    (scored,) = pass_stages([stage], planned)
-    return scored
 
 
 def column(scored, name):

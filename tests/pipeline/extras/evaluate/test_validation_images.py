@@ -13,7 +13,7 @@ from gwm.extras.evaluate.evaluate import evaluate
 from gwm.extras.evaluate.layouts import LAYOUTS
 from gwm.extras.evaluate.validation_images import ValidationImages
 from gwm_model import Segmenter
-from tests.pipeline.conftest import moving_texture
+from tests.helpers.stages import moving_texture
 
 
 @pytest.fixture

@@ -23,8 +23,9 @@ from gwm.extras.export.times import TABLES
 from gwm.formats.dataset import Dataset
 from gwm.inputs import checksums
 from gwm.resume.verify import verify
-from tests.pipeline.conftest import moving_texture
-from tests.pipeline.extras.export.test_export import exported
+from tests.helpers.exports import exported
+from tests.helpers.paths import TESTS
+from tests.helpers.stages import moving_texture
 
 pytestmark = pytest.mark.usefixtures("without_ray")
 
@@ -239,7 +240,7 @@ def test_evaluate_refuses_the_masks_of_replaced_inputs_and_counts_moved_ones_onc
     before = scores()
     inputs.change("moved")
     rerun()
-    earlier_report = Path(__file__).parents[3] / "released/masks/report.html"
+    earlier_report = TESTS / "released/fb2ae98/masks/report.html"
     (tmp_path / "scores/report.html").write_bytes(earlier_report.read_bytes())
     assert scores() == before
     assert not (tmp_path / "scores/report.html").exists()

@@ -32,15 +32,10 @@ from gwm.inputs.sources import find_images
 from gwm.io import storage
 from gwm.labels.mask_files import read_mask_file, read_truth
 from gwm_model import load_segmenter
-from tests.pipeline.conftest import StagesOfSegment
+from tests.helpers.exports import Masks, exported
 
 LIMITS = DecodeLimits()
 FRAMES = [f"{5 * number:05d}" for number in range(9)]
-
-
-def exported(format: str, output: Path | str, **values: Any) -> dict[str, Any]:  # noqa: A002
-    """Runs an export, and returns its summary."""
-    return export(ExportConfig(format=format, output=str(output), **values))
 
 
 def decoded(row: MaskRow) -> np.ndarray:
@@ -51,17 +46,6 @@ def decoded(row: MaskRow) -> np.ndarray:
 def stem_of(source: str, frame: int) -> str:
     """Returns the file name that a frame has in the input, without its suffix."""
     return FRAMES[frame] if source.endswith("horse") else f"{frame:05d}"
-
-
-class Masks:
-    """Masks of all inputs below a folder."""
-
-    def __init__(self, images: Path | str, output: Path | str, model: str) -> None:
-        self.images, self.url = str(images), str(output)
-        stages = StagesOfSegment(Path(), model)
-        config = stages.config(images=self.images, output=self.url)
-        stages.run(config)
-        self.rows = stages.masks(config)
 
 
 @pytest.fixture(scope="module")

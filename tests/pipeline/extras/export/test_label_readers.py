@@ -10,13 +10,13 @@ import pytest
 
 from gwm.extras.demo.scenes import write_video
 from gwm_model.detector.objects import Category
-from tests.other_tools import dataset_tools, run_program
-from tests.pipeline.classes import CLASSES, masks_with_classes, row_with_classes
-from tests.pipeline.extras.export.test_labels import FAR, NEAR, SIZE, Masks, drawn, row_of
+from tests.helpers.classes import CLASSES, masks_with_classes, row_with_classes
+from tests.helpers.guide_blocks import GUIDE
+from tests.helpers.other_tools import dataset_tools, run_program
+from tests.helpers.written_masks import FAR, NEAR, SIZE, Masks, drawn, row_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800), pytest.mark.xdist_group("label_readers")]
 
-GUIDE = Path(__file__).parents[4] / "infra" / "guides" / "export.md"
 NAMES = ("a.jpg", 'Kühe & <"Kälber"> 100%.jpg', "images/a.jpg", "cam/1/a.png")
 AREAS = [120, 200]
 """The areas of the two objects of each still image, in pixels."""

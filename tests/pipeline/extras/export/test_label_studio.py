@@ -17,13 +17,13 @@ import requests
 from gwm.formats.dataset import Dataset
 from gwm.formats.objects import ObjectList, with_objects
 from gwm.labels.truth.datasets import read_object_truth
-from tests.conftest import _answers, _free_port, _server
-from tests.other_tools import environment, variables
-from tests.pipeline import tour
-from tests.pipeline.classes import CLASSES, masks_with_classes, row_with_classes
-from tests.pipeline.conftest import moving_texture
-from tests.pipeline.extras.export.test_label_readers import GUIDE
-from tests.pipeline.extras.export.test_labels import FAR, NEAR, SIZE, drawn
+from tests.helpers import tour
+from tests.helpers.classes import CLASSES, masks_with_classes, row_with_classes
+from tests.helpers.guide_blocks import GUIDE
+from tests.helpers.other_tools import environment, variables
+from tests.helpers.servers import answers, free_port, running_server
+from tests.helpers.stages import moving_texture
+from tests.helpers.written_masks import FAR, NEAR, SIZE, drawn
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800), pytest.mark.usefixtures("without_ray")]
 
@@ -43,7 +43,7 @@ SILENT = {
 def api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Api]:
     """Sends requests to a Label Studio on loopback, which serves the test's folder and reports to nobody."""
     program = environment(["label-studio"], is_isolated=True).with_name("label-studio")
-    port, token, home = _free_port(), secrets.token_hex(16), tmp_path / "studio"
+    port, token, home = free_port(), secrets.token_hex(16), tmp_path / "studio"
     address = f"http://127.0.0.1:{port}"
     command = [
         *(
@@ -70,8 +70,8 @@ def api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Api]:
         assert response.ok, response.text
         return response
 
-    monkeypatch.setattr("tests.conftest.START_TIMEOUT_S", 900.0)  # it first migrates a new database
-    with _server(command, tmp_path / "studio.log", lambda: _answers(f"{address}/health"), own):
+    monkeypatch.setattr("tests.helpers.servers.START_TIMEOUT_S", 900.0)  # it first migrates a new database
+    with running_server(command, tmp_path / "studio.log", lambda: answers(f"{address}/health"), own):
         yield send
 
 

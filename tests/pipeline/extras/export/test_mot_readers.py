@@ -11,9 +11,18 @@ import pytest
 
 from gwm.cli.main import main
 from gwm.common.errors import DONE
-from tests.other_tools import dataset_tools
-from tests.pipeline.extras.export.test_label_readers import pytestmark  # noqa: F401
-from tests.pipeline.extras.recordings.test_tracks import OBJECTS, hide_and_seek, seen, segment  # noqa: F401
+from tests.helpers.hiding_ball import OBJECTS, hide_and_seek
+from tests.helpers.other_tools import dataset_tools
+from tests.helpers.white_objects import (
+    segment,
+)
+
+pytestmark = [
+    pytest.mark.usefixtures("seen"),
+    pytest.mark.slow,
+    pytest.mark.timeout(1800),
+    pytest.mark.xdist_group("label_readers"),
+]
 
 READ = """
 import json, datumaro, trackeval

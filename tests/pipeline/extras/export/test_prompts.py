@@ -17,8 +17,9 @@ from gwm.config import ExportConfig, SegmentConfig
 from gwm.extras.export.export import export
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import MASK_SCHEMA_VERSION, MaskRow, encode_mask, mask_table
+from tests.helpers.paths import PROJECT
 
-SCRIPT = Path(__file__).parents[4] / "infra" / "examples" / "track_with_sam2.py"
+SCRIPT = PROJECT / "infra" / "examples" / "track_with_sam2.py"
 SIZE = 60, 80
 
 

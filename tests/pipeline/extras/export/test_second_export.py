@@ -16,8 +16,8 @@ from gwm.extras.export import written
 from gwm.extras.export.export import FLOW_FORMATS, MASK_FORMATS
 from gwm.extras.export.written import LIST
 from gwm.io import storage
-from tests.pipeline.conftest import StagesOfPrepare, moving_texture
-from tests.pipeline.extras.export.test_export import Masks, exported
+from tests.helpers.exports import Masks, exported
+from tests.helpers.stages import StagesOfPrepare, moving_texture
 
 FOLDERS = sorted({*MASK_FORMATS, *FLOW_FORMATS} - {*SINGLE_FILES})
 EACH_FOLDER = [

@@ -10,7 +10,7 @@ from gwm.extras.demo.scenes import write_video
 from gwm.extras.recordings.tracks.cuts import shot_starts
 from gwm.inputs.kinds import Source
 from gwm.media.frames import FrameList, probed_frames
-from tests.street import street
+from tests.helpers.street import street
 
 
 def starts_in(frames: list[np.ndarray], folder: Path) -> set[int]:

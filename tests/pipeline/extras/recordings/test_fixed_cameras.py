@@ -36,9 +36,9 @@ from gwm_model.extras.cameras.views import thumbnail
 from gwm_model.images import InputSize, encode_image
 from gwm_model.networks.segmenter import Segmenter
 from gwm_model.postprocessing.components import iou
-from tests.fixed_camera import SIZE, footage
-from tests.pretended_gpu import pretended_gpu
-from tests.same_bytes import assert_same_files
+from tests.helpers.fixed_camera import SIZE, footage
+from tests.helpers.pretended_gpu import pretended_gpu
+from tests.helpers.same_bytes import assert_same_files
 
 COMMAND = sys.executable, "-m", "gwm", "segment", "videos", "masks", "report.num_samples=0"
 

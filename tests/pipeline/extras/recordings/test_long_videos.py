@@ -13,7 +13,6 @@ from unittest.mock import Mock
 import av
 import cv2
 import numpy as np
-import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 import torch
@@ -22,12 +21,10 @@ from gwm.cli.main import main
 from gwm.common.errors import DONE
 from gwm.config import DecodeLimits, FrameSelection, SegmentConfig
 from gwm.extras.adapt.motion import uncached_loader
-from gwm.extras.recordings import check
 from gwm.extras.recordings.students import model_teacher
 from gwm.extras.recordings.students import records as student_records
 from gwm.extras.recordings.students.stages import Segment
 from gwm.formats.flow_reader import FrameReader, open_flow_dataset
-from gwm.formats.masks import decode_mask
 from gwm.formats.model import Model
 from gwm.formats.validation import read_validation, write_validation
 from gwm.io import storage
@@ -36,35 +33,22 @@ from gwm.roi import RegionsOfInterest
 from gwm.training.batches import Share
 from gwm_model.config import ObjectiveConfig
 from gwm_model.extras.cameras import distillation
-from gwm_model.images import as_pixels
-from gwm_model.inference.object_finder import ObjectFinder
-from gwm_model.inference.postprocess import NetworkOutput
 from gwm_model.postprocessing import postprocess
+from tests.helpers.paths import TESTS
+from tests.helpers.white_objects import (
+    SCENERY,
+    SIZE,
+    files_of,
+    mask_of,
+    rows,
+    segment,
+    shard_bytes,
+)
 
-SIZE = 48, 64
-SCENERY = cv2.resize(np.random.default_rng(0).integers(30, 130, (6, 8, 3), np.uint8), SIZE[::-1])
+pytestmark = pytest.mark.usefixtures("seen")
+
 VISITS = (range(20, 50), range(70, 100))
 """Frames in which a white square of 10 pixels moves from the left border to the right; ten make a second."""
-
-
-@pytest.fixture(autouse=True)
-def seen(without_ray, tmp_path, monkeypatch, tiny_model):
-    """Makes the model segment white pixels, and returns a list that collects the frames that it gets."""
-    frames = []
-
-    def predict(_, images, resized=None, **__):
-        pixels = [*map(as_pixels, images)] or [each.transpose(1, 2, 0) for each in resized or ()]
-        frames.extend(pixels)
-        white = (torch.from_numpy(each.min(2) > 190).float() for each in pixels)
-        return [NetworkOutput(torch.empty(0), torch.empty(0), each) for each in white]
-
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(ObjectFinder, "predict", predict)
-    monkeypatch.setattr(ObjectFinder, "needs_anchors", False)
-    monkeypatch.setattr(Model, "needs_anchors", False)
-    monkeypatch.setattr(check, "motion_agreements", lambda *_: [0.9])
-    shutil.copytree(tiny_model, "model")
-    return frames
 
 
 def truth(number):
@@ -92,28 +76,10 @@ def record(path="cam.mp4", times_s=None, scenery=lambda _: SCENERY, **metadata):
         container.mux(stream.encode())
 
 
-def segment(*options, images="cam.mp4", output="masks"):
-    plain = "model=model", "report.num_samples=0", "write_files=false", "chunk_images=16"
-    return main(["segment", images, output, *plain, *options])
-
-
-def rows(output="masks"):
-    table = pa.concat_tables(map(pq.read_table, Path(output, "shards").iterdir()))
-    return table.sort_by([("source", "ascending"), ("frame_index", "ascending")]).to_pylist()
-
-
-def mask_of(row):
-    return decode_mask(row["mask_rle"], *SIZE)
-
-
 def exported(name, *options):
     assert main(["export", "masks", name, *options]) == DONE
     with Path(name).open(newline="") as file:
         return [*csv.DictReader(file)]
-
-
-def shard_bytes(output):
-    return {path.name: path.read_bytes() for path in Path(output, "shards").iterdir()}
 
 
 def test_rows_have_the_time_stamps_and_the_boxes_of_their_masks():
@@ -259,12 +225,6 @@ def test_options_turn_the_fast_path_off(option, seen):
     assert not Path("masks/students").exists()
 
 
-def files_of(output):
-    return {
-        str(path.relative_to(output)): path.read_bytes() for path in Path(output).rglob("*") if path.is_file()
-    }
-
-
 @pytest.mark.slow
 @pytest.mark.usefixtures("short_segments")
 def test_an_interrupted_distillation_ends_in_the_same_bytes(monkeypatch):
@@ -363,7 +323,7 @@ def test_tables_say_when_and_where(monkeypatch):
 
 
 def test_an_output_without_times_gets_them_from_its_videos(tmp_path):
-    released = Path(__file__).parents[3] / "released-b34fb3d" / "recordings"
+    released = TESTS / "released/b34fb3d" / "recordings"
     shutil.copytree(released, tmp_path, dirs_exist_ok=True)
     found = exported("tracks.csv", "images=videos")
     times_s = [float(row["time_s"]) for row in found if row["video"] == "sound.mp4"]

@@ -17,10 +17,16 @@ from gwm.extras.recordings.videos import VideoMasks, shards_by_video
 from gwm.formats.dataset import Dataset
 from gwm.media.ffmpeg.clock import Clock
 from gwm.media.video import probe
-from tests.pipeline.extras.recordings.test_long_videos import SCENERY, seen, segment  # noqa: F401
-from tests.pipeline.media.test_frame_times import record
+from tests.helpers.timed_videos import record
+from tests.helpers.white_objects import (
+    SCENERY,
+    segment,
+)
 
-pytestmark = pytest.mark.filterwarnings("ignore:__array__:DeprecationWarning")
+pytestmark = [
+    pytest.mark.usefixtures("seen"),
+    pytest.mark.filterwarnings("ignore:__array__:DeprecationWarning"),
+]
 TICKS = [0, 1, 2, 3, 100, 101, 102, 103, 113, 123, 133, 134]
 
 

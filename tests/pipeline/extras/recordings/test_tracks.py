@@ -9,7 +9,6 @@ from itertools import count
 from pathlib import Path
 from unittest.mock import Mock
 
-import av
 import cv2
 import numpy as np
 import pytest
@@ -24,38 +23,17 @@ from gwm.formats import ownership
 from gwm.formats.masks import decode_mask, encode_mask
 from gwm.resume.verify import verify
 from gwm_model.extras.tracks import fine_tuning
-from tests.pipeline.extras.recordings.test_long_videos import (  # noqa: F401
-    SCENERY,
+from tests.helpers.hiding_ball import OBJECTS, film, hide_and_seek, picture
+from tests.helpers.white_objects import (
     SIZE,
     files_of,
     mask_of,
     rows,
-    seen,
     segment,
     shard_bytes,
 )
 
-OBJECTS = "write_objects=true"
-
-
-def picture(*places):
-    frame = SCENERY.copy()
-    for x, y in places:
-        cv2.circle(frame, (round(x), round(y)), 7, (255, 255, 255), -1)
-    return frame
-
-
-def film(frames, rate=10):
-    with av.open("cam.mp4", "w") as container:
-        stream = container.add_stream("libx264", rate, {"qp": "0"})
-        stream.height, stream.width, stream.pix_fmt = *SIZE, "yuv444p"
-        for frame in [*map(av.VideoFrame.from_ndarray, frames), None]:
-            container.mux(stream.encode(frame))
-
-
-def hide_and_seek(rate=10, shown=14):
-    """Writes a video in which a ball is hidden for 0.9 s."""
-    film([picture((20, 20))] * shown + [picture()] * round(0.9 * rate) + [picture((22, 20))] * shown, rate)
+pytestmark = pytest.mark.usefixtures("seen")
 
 
 def track_ids():

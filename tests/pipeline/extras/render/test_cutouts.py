@@ -18,7 +18,7 @@ from gwm.formats.masks import decode_mask
 from gwm.inputs.sources import find_images
 from gwm.media.frames import FrameList
 from gwm_model.extras.cutouts import cut_out
-from tests.pipeline.conftest import StagesOfSegment
+from tests.helpers.stages import StagesOfSegment
 
 
 def decoded(file: Path | str) -> np.ndarray:

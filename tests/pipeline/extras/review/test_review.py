@@ -21,7 +21,7 @@ import gwm
 from gwm.cli.main import main
 from gwm.extras.render.cutouts import encode_cutout
 from gwm.extras.review.review import ReviewConfig, make_app, open_session
-from tests.spotted import spotted
+from tests.helpers.spotted import spotted
 
 NAME = "<img src=x onerror=document.title='x'>.jpg"
 

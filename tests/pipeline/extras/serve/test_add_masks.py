@@ -11,11 +11,11 @@ import pytest
 import gwm
 from gwm.common.errors import GwmError
 from gwm.formats.masks import decode_mask
-from tests.pipeline.test_guides import BLOCKS
+from tests.helpers.guide_blocks import BLOCKS
+from tests.helpers.paths import TESTS
 
-TESTS = Path(__file__).parents[3]
-MODEL = TESTS / "released-ff6732b/model"
-DUCK, CUP = (TESTS / "released/photos" / name for name in ("duck.jpg", "cup.jpg"))
+MODEL = TESTS / "released/ff6732b/model"
+DUCK, CUP = (TESTS / "released/fb2ae98/photos" / name for name in ("duck.jpg", "cup.jpg"))
 
 
 @pytest.fixture(scope="module")

@@ -12,36 +12,27 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 import torch
-from aiohttp.test_utils import TestClient, TestServer
 from torch import Tensor
 
 import gwm
 from gwm.cli.final_summary import result_lines
-from gwm.config import EvaluateConfig, ReportConfig, ServeConfig, TrainConfig
+from gwm.config import EvaluateConfig, ReportConfig, TrainConfig
 from gwm.extras.evaluate import validation_images
 from gwm.extras.evaluate.evaluate import evaluate
-from gwm.extras.serve.serve import make_app
 from gwm.extras.serve.served_model import _load_pyfunc
 from gwm.formats.masks import encode_mask
 from gwm.report.training import no_gain_warning, write_training_report
 from gwm.tracking.mlflow_models import _save
 from gwm_model import Segmenter, save_segmenter
-from gwm_model.config import BackboneConfig, SegmenterConfig
-from gwm_model.detector.network import InstanceHead
 from gwm_model.detector.settings import Calibration, HeadSettings
 from gwm_model.extras.export import export_onnx
+from tests.helpers.tiny_segmenter import served, tiny_segmenter
 
 HEIGHT, WIDTH = 960, 1440
 """Large enough that tiles need more pixels than a downscaled image has."""
 OBJECTS = {(2, 2, 6, 6): 0.9, (6, 2, 10, 6): 0.6, (12, 7, 16, 11): 0.2}
 """Boxes x1, y1, x2, y2 on a grid of 12 x 18 cells, with their confidences."""
 CELL_PX = HEIGHT // 12
-TINY = SegmenterConfig(
-    architecture="residual",
-    height_px=96,
-    width_px=144,
-    backbone=BackboneConfig(name="vit_tiny_patch16_224", weights="none", blocks=(0, 1)),
-)
 
 
 def known_cells(_: Segmenter, features: list[Tensor]) -> Tensor:
@@ -54,15 +45,6 @@ def known_cells(_: Segmenter, features: list[Tensor]) -> Tensor:
         )
         cells[:, :, top:bottom, left:right] = values[:, top:bottom, left:right]
     return cells
-
-
-def tiny_segmenter() -> Segmenter:
-    segmenter = Segmenter(TINY).eval()
-    assert segmenter.residual_head is not None
-    assert segmenter.backbone is not None
-    segmenter.residual_head.add_probe()
-    segmenter.instance_head = InstanceHead(sum(segmenter.backbone.channels))
-    return segmenter
 
 
 @pytest.fixture(scope="module")
@@ -113,11 +95,6 @@ def test_load_gives_arrays_that_torchvision_draws(model: str, folder: Path) -> N
     assert nothing._repr_jpeg_() != found._repr_jpeg_()
     with pytest.raises(gwm.GwmError, match="tiles=auto needs a sample"):
         gwm.load(model, tiles="auto")
-
-
-async def served(find: Any, image: bytes) -> dict[str, Any]:
-    async with TestClient(TestServer(make_app(find, ServeConfig()))) as client:
-        return dict(await (await client.post("/object", data=image)).json())
 
 
 def test_every_way_takes_the_options_of_the_command(

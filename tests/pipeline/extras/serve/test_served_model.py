@@ -26,9 +26,8 @@ from gwm.formats.model import Model
 from gwm.tracking.mlflow_models import REQUIREMENTS, served_values
 from gwm_model.config import BackboneConfig, RefineConfig, SegmenterConfig
 from gwm_model.networks.segmenter import build_segmenter
-from tests.pipeline.conftest import pass_stages
-
-PROJECT = Path(__file__).parents[4]
+from tests.helpers.paths import PROJECT
+from tests.helpers.stages import pass_stages
 
 
 @pytest.fixture

@@ -1,0 +1,91 @@
+"""The groups of the slow tier, and the files that begin first. Paths are relative to tests/."""
+
+SLOW_GROUPS = {
+    "kills": (
+        "pipeline/end_to_end/test_kills.py",
+        "pipeline/formats/test_ownership.py",
+        "pipeline/formats/test_users_files.py",
+        "pipeline/training/test_interruptions.py",
+        "pipeline/training/test_ranks.py",
+    ),
+    "faults": (
+        "pipeline/cli/test_advice.py",
+        "pipeline/end_to_end/test_surroundings.py",
+        "pipeline/engine/",
+        "pipeline/inputs/test_hostile",
+        "pipeline/io/",
+    ),
+    "cluster": (
+        "infra/test_examples.py",
+        "pipeline/cli/",
+        "pipeline/end_to_end/test_growing_bucket.py",
+        "pipeline/engine/test_growing_cluster.py",
+        "pipeline/engine/test_shared_cluster.py",
+        "pipeline/flow/test_own_network.py",
+    ),
+    "formats": (
+        "gwm_model/released/",
+        "pipeline/commands/test_segment.py",
+        "pipeline/flow/",
+        "pipeline/formats/",
+        "pipeline/inputs/",
+        "pipeline/labels/",
+        "pipeline/library/",
+        "pipeline/masks/",
+        "pipeline/media/",
+        "pipeline/report/",
+        "pipeline/resume/",
+        "pipeline/roi/",
+        "released/",
+    ),
+    "training": (
+        "pipeline/commands/test_train.py",
+        "pipeline/common/",
+        "pipeline/end_to_end/test_object_chain.py",
+        "pipeline/end_to_end/test_paper_on_cpu.py",
+        "pipeline/training/",
+    ),
+    "quality": ("gwm_model/", "pipeline/end_to_end/test_one_inference_path.py", "pipeline/extras/evaluate/"),
+    "recordings": ("gwm_model/extras/cameras/", "gwm_model/extras/tracks/", "pipeline/extras/recordings/"),
+    "adapt": (
+        "gwm_model/extras/adapt/",
+        "pipeline/extras/adapt/",
+        "pipeline/extras/demo/",
+        "pipeline/extras/distill/",
+        "pipeline/extras/review/",
+    ),
+    "export": (
+        "gwm_model/extras/test_export.py",
+        "pipeline/end_to_end/test_builtin.py",
+        "pipeline/end_to_end/test_learned_objects.py",
+        "pipeline/extras/export/",
+        "pipeline/extras/render/",
+    ),
+    "deploy": (
+        "infra/",
+        "pipeline/end_to_end/test_guides.py",
+        "pipeline/end_to_end/test_light.py",
+        "pipeline/extras/serve/",
+        "pipeline/tracking/",
+    ),
+}
+"""How the paths of each group's files begin; the longest match counts."""
+
+FIRST = (
+    "infra/test_architecture.py",
+    "pipeline/end_to_end/",
+    "pipeline/extras/recordings/",
+    "pipeline/formats/test_users_files.py",
+    "pipeline/resume/test_sequences.py",
+    "pipeline/training/",
+    "released/",
+)
+"""How the paths of the files that take longest begin."""
+
+
+def slow_groups_of(file: str) -> list[str]:
+    """The groups with the longest match for a file. Its slow tests need exactly one."""
+    matches = [
+        (len(path), group) for group, paths in SLOW_GROUPS.items() for path in paths if file.startswith(path)
+    ]
+    return [group for length, group in matches if length == max(matches)[0]]
