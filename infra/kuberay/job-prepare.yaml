@@ -1,5 +1,5 @@
 # Videos -> flow shards: one GPU estimates flow, while the CPU machines decode and write.
-# One is enough for a frame budget (infra/speed.md). For all frames of many videos, raise num_actors: two share a GPU.
+# One is enough for a frame budget (infra/guides/speed.md). For all frames of many videos, raise num_actors: two share a GPU.
 # A cluster is made for the job and removed after it; all that a rerun needs is in the bucket.
 #   kubectl apply -f infra/kuberay/job-prepare.yaml && kubectl wait --timeout=24h --for=jsonpath='{.status.jobStatus}'=SUCCEEDED rayjob/gwm-prepare
 # The images hold all default weights in /opt/weights (HF_HOME and TORCH_HOME), so no pod needs the Hugging Face hub.

@@ -1,5 +1,5 @@
 # Images or videos -> mask shards: eight GPUs, each with four workers, as one CPU cannot keep a GPU busy.
-# The group `cpu` reads and decodes images, and grows until the GPUs are busy (infra/speed.md). For videos, it also
+# The group `cpu` reads and decodes images, and grows until the GPUs are busy (infra/guides/speed.md). For videos, it also
 # postprocesses, unless you add refine.method=decoder.
 # A cluster is made for the job and removed after it; all that a rerun needs is in the bucket.
 #   kubectl apply -f infra/kuberay/job-segment.yaml && kubectl wait --timeout=24h --for=jsonpath='{.status.jobStatus}'=SUCCEEDED rayjob/gwm-segment

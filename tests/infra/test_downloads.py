@@ -16,7 +16,7 @@ from gwm.common.errors import GwmError
 from gwm.extras.evaluate.layouts import SEGTRACK, read_layout
 from tests.helpers.paths import PROJECT
 
-MODULE = PROJECT / "infra" / "paper" / "downloads.py"
+MODULE = PROJECT / "infra/benchmarks/paper" / "downloads.py"
 SPEC = importlib.util.spec_from_file_location("paper_downloads", MODULE)
 downloads: Any = importlib.util.module_from_spec(SPEC)
 sys.modules["paper_downloads"] = downloads  # dataclasses look for their module there

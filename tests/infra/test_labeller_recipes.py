@@ -14,8 +14,8 @@ from tests.helpers.paths import PROJECT
 
 @pytest.mark.slow
 def test_the_script_writes_both_labellers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.syspath_prepend(PROJECT / "infra/labeller")
-    learn = import_module("learn")
+    monkeypatch.syspath_prepend(PROJECT / "infra/scripts/shipped_weights")
+    learn = import_module("train_labeller")
     logits = np.pad(np.full((32, 32), 2.5, np.float32), 32, constant_values=-2.5)
     image = render_scene(0, num_frames=1, height_px=96, width_px=96).frames[0]
     monkeypatch.setattr(learn, "cut_out", lambda _: [learn.Photograph(image, logits)])

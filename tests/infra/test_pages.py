@@ -60,7 +60,7 @@ def test_every_page_and_picture_is_shown_by_another_page() -> None:
         for link in re.findall(r"\]\(([^)\s]+)\)", text)
         if not re.match(r"\w+:|#", link)
     }
-    pictures = [path for path in (PROJECT / "infra" / "pictures").iterdir() if path.is_file()]
+    pictures = [path for path in (PROJECT / "infra/guides/pictures").iterdir() if path.is_file()]
     pages = [page for page in PAGES if page.parent.name != ".github" and page != PROJECT / "README.md"]
     assert not [str(path.relative_to(PROJECT)) for path in (*pages, *pictures) if path not in shown]
 
@@ -110,7 +110,9 @@ def test_the_dashboard_and_the_guide_know_all_metrics_and_no_others() -> None:
 
 
 def test_the_tests_that_guarantees_name_exist() -> None:
-    named = set(re.findall(r"`(test_\w+\.py)::(test_\w+)`", (PROJECT / "infra/guarantees.md").read_text()))
+    named = set(
+        re.findall(r"`(test_\w+\.py)::(test_\w+)`", (PROJECT / "infra/guides/guarantees.md").read_text())
+    )
     sources = {path.name: path.read_text() for path in (PROJECT / "tests").rglob("test_*.py")}
     assert len(named) > 30
     assert not [name for name in named if f"\ndef {name[1]}(" not in sources.get(name[0], "")]

@@ -18,14 +18,16 @@ from gwm.config import EvaluateConfig, TrainConfig
 from tests.helpers.paths import PROJECT
 
 PAPER = PROJECT / "conf" / "paper"
-PUBLISHED = yaml.safe_load((PROJECT / "infra" / "paper" / "published.yaml").read_text())
+PUBLISHED = yaml.safe_load((PROJECT / "infra/benchmarks/paper" / "published.yaml").read_text())
 RUN_HERE = [row for table in PUBLISHED["tables"] for row in table["rows"] if "train" in row]
 SHARED = Path(os.environ.get("GWM_TEST_DATA", PROJECT / "../shared/data")).resolve()
 
 
 @pytest.fixture(scope="module")
 def tables() -> ModuleType:
-    spec = importlib.util.spec_from_file_location("paper_tables", PROJECT / "infra" / "paper" / "tables.py")
+    spec = importlib.util.spec_from_file_location(
+        "paper_tables", PROJECT / "infra/benchmarks/paper" / "tables.py"
+    )
     assert spec is not None
     assert spec.loader is not None
     module = importlib.util.module_from_spec(spec)
@@ -162,7 +164,14 @@ def test_a_smoke_run_takes_a_few_frames_of_a_few_sequences(tables, tmp_path: Pat
 @pytest.mark.timeout(3600)
 def test_a_smoke_run_on_real_data_fills_every_cell(tmp_path: Path) -> None:
     """About forty commands, each of which starts a Ray."""
-    call = [PROJECT / "infra" / "paper" / "tables.py", "--data", SHARED, "--output", tmp_path, "--smoke"]
+    call = [
+        PROJECT / "infra/benchmarks/paper" / "tables.py",
+        "--data",
+        SHARED,
+        "--output",
+        tmp_path,
+        "--smoke",
+    ]
     done = subprocess.run([sys.executable, *call], check=False, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     page = (tmp_path / "tables.md").read_text()

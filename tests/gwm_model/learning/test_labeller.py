@@ -25,7 +25,7 @@ from tests.helpers.paths import PROJECT
 HEIGHT, WIDTH, NUM_FRAMES = 72, 128, 16
 """The grid of the masks; frames have SCALE times its size."""
 SIZE = SCALE * WIDTH, SCALE * HEIGHT
-PICTURE = cv2.imread(str(PROJECT / "infra/pictures/cutouts.jpg"), cv2.IMREAD_COLOR_RGB)
+PICTURE = cv2.imread(str(PROJECT / "infra/guides/pictures/cutouts.jpg"), cv2.IMREAD_COLOR_RGB)
 SCENERY = cv2.resize(np.random.default_rng(0).integers(90, 200, (30, 60, 3), np.uint8), (480, 240))
 NO_OPINION = np.full((HEIGHT, WIDTH), -2.0, np.float32)
 """The general model's logits where it knows none of the objects."""

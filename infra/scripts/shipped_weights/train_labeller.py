@@ -8,7 +8,7 @@ from pathlib import Path
 import cv2
 import numpy as np
 import torch
-from composites import RECIPES, Photograph, Recipe, Scene
+from labeller_composites import RECIPES, Photograph, Recipe, Scene
 from safetensors.torch import save_file
 from torch.nn import functional as F
 

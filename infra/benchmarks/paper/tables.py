@@ -16,7 +16,7 @@ from typing import Any
 
 import yaml
 
-PROJECT = Path(__file__).parents[2]
+PROJECT = Path(__file__).parents[3]
 CONFIGURATIONS = PROJECT / "conf" / "paper"
 PUBLISHED = Path(__file__).parent / "published.yaml"
 FRAME_FOLDERS = {"DAVIS2016": "JPEGImages/480p", "SegTrackv2": "JPEGImages", "FBMS": "JPEGImages"}

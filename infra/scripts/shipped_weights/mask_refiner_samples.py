@@ -1,4 +1,4 @@
-"""What the decoder learns from: photographs with gwm's own masks, and composites, whose edges are exact."""
+"""What the mask refiner learns from: photographs with gwm's own masks, and composites, whose edges are exact."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace

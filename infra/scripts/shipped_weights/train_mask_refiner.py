@@ -1,4 +1,4 @@
-"""Trains the decoder, without any label: see infra/scripts/decoder."""
+"""Trains the mask refiner, without any label: see infra/scripts/decoder."""
 
 import argparse
 from collections.abc import Sequence
@@ -7,8 +7,8 @@ from pathlib import Path
 
 import numpy as np
 import torch
+from mask_refiner_samples import Photograph, photographs, sample
 from safetensors.torch import save_file
-from samples import Photograph, photographs, sample
 from torch.nn import functional as F
 
 from gwm.common.torch_setup import keep_memory
