@@ -1,4 +1,8 @@
-"""The compact detector's targets and losses. Targets are dense maps, so that a step never waits for its device."""
+"""The compact detector's targets and losses. Targets are dense maps, so that a step never waits for its device.
+
+A cell's *remoteness* from an object is its squared distance from the centre of the object's box, in units of the
+object's radii. The cells with a remoteness below 1 fill an ellipse in the middle of the box, and predict that box.
+"""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -55,7 +59,7 @@ class Batch(NamedTuple):
     def of(crops: Sequence[LabelledImage]) -> "Batch":
         """Computes the targets of some crops of one size."""
         targets = [_targets(crop) for crop in crops]
-        stacked = (torch.from_numpy(np.stack(arrays)) for arrays in zip(*targets, strict=True))
+        stacked = (torch.from_numpy(np.stack([crop[name] for crop in targets])) for name in Batch._fields)
         return Batch(*(tensor.float() if tensor.dtype == torch.float64 else tensor for tensor in stacked))
 
     def to(self, device: torch.device) -> "Batch":
@@ -69,54 +73,69 @@ def _is_in_any(points: np.ndarray, boxes: np.ndarray, margin_px: float = 0.0) ->
     return np.asarray(((x > left) & (x < right) & (y > top) & (y < bottom)).any(1))
 
 
+def _remoteness(points: Float[np.ndarray, "P 2"], boxes: Boxes) -> Float[np.ndarray, "P N"]:
+    """Returns the remoteness of each cell from each object."""
+    sides = boxes[:, 2:] - boxes[:, :2]
+    radii = np.maximum(CENTRE_RADIUS * sides, MIN_RADIUS_PX)
+    return np.asarray(np.square((points[:, None] - centre(boxes)) / radii).sum(2))
+
+
 def _around_nested(remoteness: Float[np.ndarray, "P N"], points: np.ndarray, boxes: Boxes) -> np.ndarray:
     """Moves the cells of each object out of the boxes of those that lie on it; returns the new remoteness.
 
-    If the cells of two objects touched, those between them would predict a third box that is a mixture of both.
+    If the cells of two objects touched, those between them would predict a third box that is a mixture of both. So if
+    a plate covers three of a car's twelve cells, the car gets the twelve nearest cells that are not on the plate.
     """
     areas = area(boxes)
     lies_on = (intersections(boxes, boxes) > NESTED_SHARE * areas[:, None]) & (areas[:, None] < areas)
     moved = remoteness.copy()
     for carrier in np.flatnonzero(lies_on.any(0)):
         own = remoteness[:, carrier]
+        is_own_cell = own < 1
         is_free = (own < MAX_REMOTENESS) & ~_is_in_any(points, boxes[lies_on[:, carrier]])
-        if is_free.any() and not is_free[own < 1].all():
-            nearest_free = np.sort(own[is_free])[: np.count_nonzero(own < 1)]
-            moved[:, carrier] = np.where(is_free, own / np.nextafter(nearest_free[-1], np.inf), np.inf)
+        if is_free[is_own_cell].all() or not is_free.any():
+            continue
+        new_cells = np.sort(own[is_free])[: np.count_nonzero(is_own_cell)]
+        # Divided by the next larger float, the remoteness of the farthest new cell is just below 1.
+        new_limit = np.nextafter(new_cells[-1], np.inf)
+        moved[:, carrier] = np.where(is_free, own / new_limit, np.inf)
     return moved
 
 
-def _targets(crop: LabelledImage) -> tuple[np.ndarray, ...]:
+def _targets(crop: LabelledImage) -> dict[str, np.ndarray]:
     """Returns one crop's values for the fields of `Batch`."""
     grid = [side // STRIDE_PX for side in crop.size_px]
-    points = (np.indices(grid)[::-1].reshape(2, -1).T + 0.5) * STRIDE_PX
+    rows, columns = np.indices(grid).reshape(2, -1)
+    points = (np.stack([columns, rows], 1) + 0.5) * STRIDE_PX
     # As in `objects`, the number 0 is the background. Its box is too far away for any cell.
     boxes = np.concatenate([[[-100, -100, -99, -99]], crop.boxes])
     classes = np.concatenate([[UNKNOWN_CLASS], crop.classes])
     certainties = np.concatenate([[1.0], crop.certainties])
-    radii = np.maximum(CENTRE_RADIUS * (boxes[:, 2:] - boxes[:, :2]), MIN_RADIUS_PX)
-    remoteness = np.square((points[:, None] - centre(boxes)) / radii).sum(2)
-    remoteness = _around_nested(remoteness, points, boxes)
+
+    remoteness = _around_nested(_remoteness(points, boxes), points, boxes)
     is_near = remoteness.min(1) < 1
     # Where the centres of two objects meet, the cells go to the more certain one, or to the smaller, which has few.
-    nearest = np.where(remoteness < 1, (1 + remoteness) * size(boxes) / certainties, np.inf).argmin(1)
-    cell_certainties = is_near * certainties[nearest]
-    cells_of_object = np.bincount(nearest)[nearest]
-    distances = np.concatenate([points - boxes[nearest, :2], boxes[nearest, 2:] - points], 1)
-    shown = crop.objects[STRIDE_PX // 2 :: STRIDE_PX, STRIDE_PX // 2 :: STRIDE_PX].ravel()
+    costs = np.where(remoteness < 1, (1 + remoteness) * size(boxes) / certainties, np.inf)
+    predicted = costs.argmin(1)  # the object whose box each cell predicts
+    cell_certainties = is_near * certainties[predicted]
+    cells_of_object = np.bincount(predicted)[predicted]
+
+    shown = crop.objects[
+        STRIDE_PX // 2 :: STRIDE_PX, STRIDE_PX // 2 :: STRIDE_PX
+    ].ravel()  # at each cell's centre
     is_known = (shown > 0) | ~_is_in_any(points, crop.ignored)
-    return (
-        crop.image,
-        distances,
-        classes[nearest],
-        cell_certainties,
-        cell_certainties / np.sqrt(cells_of_object),
-        np.where(is_near, np.minimum(1, MAX_OBJECT_WEIGHT / cells_of_object), is_known),
-        resize_map(crop.objects > 0, grid).ravel(),
-        _is_in_any(points, crop.boxes, STRIDE_PX).astype(float),
-        centre(boxes)[shown] - points,
-        (shown > 0) / np.maximum(size(boxes), 2 * STRIDE_PX)[shown],
-    )
+    return {
+        "images": crop.image,
+        "distances": np.concatenate([points - boxes[predicted, :2], boxes[predicted, 2:] - points], 1),
+        "classes": classes[predicted],
+        "certainties": cell_certainties,
+        "box_weights": cell_certainties / np.sqrt(cells_of_object),
+        "score_weights": np.where(is_near, np.minimum(1, MAX_OBJECT_WEIGHT / cells_of_object), is_known),
+        "masks": resize_map(crop.objects > 0, grid).ravel(),
+        "mask_weights": _is_in_any(points, crop.boxes, STRIDE_PX).astype(float),
+        "offsets": centre(boxes)[shown] - points,
+        "offset_weights": (shown > 0) / np.maximum(size(boxes), 2 * STRIDE_PX)[shown],
+    }
 
 
 def _generalised_iou(some: Float[Tensor, "B P 4"], others: Float[Tensor, "B P 4"]) -> Float[Tensor, "B P"]:

@@ -18,7 +18,7 @@ def values_page() -> Path:
 GWM = """
 gwm trains an object segmenter without labels, and runs it on images and videos.
 
-  gwm segment photos/ masks/      a mask for each image
+  gwm segment photos/ masks/      trains on the images, and writes their masks
   gwm segment holiday.mp4 out/    an overlay video that shows the masks
 
 Commands:
@@ -143,23 +143,27 @@ TRAIN = """
 Trains a model on the optical flow of videos, to segment single images.
 
   gwm train flow/ model/
-  gwm train s3://bucket/flow s3://bucket/model
+  gwm train flow/ model/ --config conf/paper/cpu/train.yaml
 
 FLOW   the output of gwm prepare, or a folder of several such outputs
 MODEL  a folder or bucket for the model; default: FLOW-model
 
-MODEL/report.html shows whether training helped on videos that it did not see.
+The first trains the default model, and the second the paper's. Open
+MODEL/report.html to see whether training helped on videos that it did not see.
 Rerun the command to resume, or with a larger num_steps to train for longer.
-In crowds, SAM 2 outlines the objects that the instance head learns from;
-instance_labels=components does without it.
 
 Common options:
+  num_workers=2           DDP workers on Ray Train, which divide each batch
+  batch_size=32           frames in the batch of all workers; default: 8
   num_steps=5000          training steps; default: one for each frame, but at
                           least 300 and at most 20,000
   validation=FOLDER       images with true masks or boxes, on which the trained
                           and the built-in model are scored
   device=cpu              use CPUs even if there is a GPU
   initial_model=MODEL     start from this model, or from builtin
+  instance_labels=components
+                          learn separate objects from motion alone; by default,
+                          SAM 2 outlines those that touch
 """
 
 EVALUATE = """

@@ -138,6 +138,12 @@ def run_lengths(rle: bytes | str) -> npt.NDArray[np.int64]:
     return _undo_differences(_stored_numbers(rle.encode() if isinstance(rle, str) else rle))
 
 
+def check_runs(runs: npt.NDArray[np.int64], height_px: int, width_px: int) -> None:
+    """Raises ValueError unless run lengths fill exactly an image of this size."""
+    if runs.sum() != height_px * width_px or (runs < 0).any():
+        raise ValueError(f"a mask does not fit {width_px} x {height_px} pixels")
+
+
 def run_lengths_of_each(rles: Sequence[bytes]) -> list[npt.NDArray[np.int64]]:
     """Does what `run_lengths` does for each of many small masks, in a fraction of the time."""
     numbers = _stored_numbers(b"".join(rles))

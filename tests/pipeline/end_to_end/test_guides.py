@@ -152,7 +152,7 @@ def free_port() -> int:
 
 
 OTHERS = {block.page for block in BLOCKS if block.runs} - {"buckets.md", "export.md", "mlflow.md"}
-SLOW = {"cutouts.md"}
+SLOW = {"cutouts.md", "serving.md"}
 
 
 @pytest.mark.parametrize(

@@ -20,6 +20,7 @@ from gwm.common.console import inform, say, version
 from gwm.common.errors import GwmError
 from gwm.common.load_config import load_config
 from gwm.config import DecodeLimits, EvaluateConfig, ExportConfig, ReportConfig, SegmentConfig
+from gwm.extras.demo.folder import check_folder
 from gwm.extras.demo.networks import SEGMENTERS, VALUES, prepare_config, train_config
 from gwm.extras.demo.paper import paper_demo
 from gwm.extras.demo.paper_report import FLOW
@@ -124,9 +125,7 @@ def _default_demo(output: str, videos: str | None) -> dict[str, Any]:
 
 def _check_folder(output: str, *, renders_scenes: bool) -> None:
     """Raises InTheWayError if a user's file has a name that the demo or one of its jobs needs."""
-    ownership.check_output(output, ownership.Layout())
-    for folder, layout in JOBS.items():
-        ownership.check_output(storage.join(output, folder), layout)
+    check_folder(output, JOBS)
     if renders_scenes and Dataset.found(storage.join(output, "flow")) is None:  # written after the flow
         for folder in (NEW_SCENES, RECORDING):
             for url in storage.list_files(storage.join(output, folder)):

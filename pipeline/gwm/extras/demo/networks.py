@@ -65,9 +65,23 @@ UNET = Choice(
 
 def paper_flow(output: str) -> Choice:
     """Returns the flow network that an output was started with, or else RAFT, or DIS if RAFT is unavailable."""
+    estimator = _recorded(output, "estimate_flow.estimator") or _available_flow_network()
+    return _announced(FLOW_NETWORKS.get(estimator, FLOW_NETWORKS["raft_large"]))
+
+
+def _recorded(output: str, option: str) -> str | None:
+    """Returns the value of an option with which an output was started, or None if it was not."""
     begun = Dataset.found(output)
-    estimator = begun.record.text("estimate_flow.estimator") if begun else _available_flow_network()
-    return _announced(FLOW_NETWORKS.get(str(estimator), FLOW_NETWORKS["raft_large"]))
+    return begun.record.text(option) if begun else None
+
+
+def _why_no_dinov2() -> str | None:
+    """Downloads DINOv2 unless it is cached; returns the reason if that fails."""
+    try:
+        published_dinov2(BackboneConfig().name)
+    except OSError as error:
+        return first_line(error.__cause__ or error)
+    return None
 
 
 def _available_flow_network() -> str:
@@ -82,13 +96,10 @@ def _available_flow_network() -> str:
 
 def paper_segmenter(output: str) -> Choice:
     """Returns the segmenter that an output was started with, or else MaskFormer, or a U-Net without DINOv2."""
-    if begun := Dataset.found(output):
-        return _announced(UNET if begun.record.text("segmenter.architecture") == "unet" else MASKFORMER)
-    try:
-        if not os.environ.get(BACKBONE_VARIABLE):
-            published_dinov2(BackboneConfig().name)
-    except OSError as error:
-        say(f"gwm: the download failed ({first_line(error.__cause__ or error)}).")
+    if architecture := _recorded(output, "segmenter.architecture"):
+        return _announced(UNET if architecture == "unet" else MASKFORMER)
+    if not os.environ.get(BACKBONE_VARIABLE) and (reason := _why_no_dinov2()):
+        say(f"gwm: the download failed ({reason}).")
         return _announced(UNET)
     return MASKFORMER
 
@@ -133,8 +144,7 @@ def begun_architecture(output: str) -> str | None:
 
     A rerun resumes that model, whichever weights are available by then.
     """
-    begun = Dataset.found(output)
-    architecture = begun.record.text("segmenter.architecture") if begun else None
+    architecture = _recorded(output, "segmenter.architecture")
     if architecture not in SEGMENTERS:
         return None
     if architecture != "residual":
@@ -158,11 +168,9 @@ def available_architecture() -> str:
                 f"The default segmenter needs the published DINOv2, and {BACKBONE_VARIABLE} names other weights."
             )
         return architecture
-    try:
-        published_dinov2(BackboneConfig().name)
-    except OSError as error:
+    if reason := _why_no_dinov2():
         say(
-            f"The default segmenter needs DINOv2, which cannot be downloaded ({first_line(error.__cause__ or error)}), "
+            f"The default segmenter needs DINOv2, which cannot be downloaded ({reason}), "
             f"so a small U-Net takes its place; {BACKBONE_VARIABLE} may name a copy of the weights."
         )
         return "unet"

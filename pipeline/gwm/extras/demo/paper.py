@@ -23,12 +23,13 @@ from gwm.common.console import inform, version
 from gwm.common.load_config import load_config
 from gwm.common.torch_setup import usable_gpus
 from gwm.config import PrepareConfig, SegmentConfig, TrainConfig
+from gwm.extras.demo.folder import check_folder
 from gwm.extras.demo.networks import VALUES, Choice, paper_flow, paper_segmenter
 from gwm.extras.demo.paper_inputs import INPUTS, VIDEOS, render_inputs
 from gwm.extras.demo.paper_report import FLOW, MASKS, MODEL, write_results
 from gwm.extras.demo.same_videos import refuse_other_videos
 from gwm.extras.demo.sample import SAMPLE, write_sample
-from gwm.formats import layouts, ownership
+from gwm.formats import layouts
 from gwm.formats.dataset import Dataset
 from gwm.io import storage
 from gwm.tracking.mlflow_run import EXPERIMENT_ID_VARIABLE
@@ -81,7 +82,7 @@ def paper_demo(output: str, videos: str | None) -> dict[str, Any]:
 
     began = time.monotonic()
     below = partial(storage.join, output)
-    _check_folder(output)
+    check_folder(output, {FLOW: layouts.FLOW, MODEL: layouts.TRAINING, MASKS: layouts.MASKS})
     flow = paper_flow(below(FLOW))
     segmenter = paper_segmenter(below(MODEL))
     commands = _commands(output, videos, flow, segmenter)
@@ -113,13 +114,6 @@ def paper_demo(output: str, videos: str | None) -> dict[str, Any]:
         warning=" ".join(filter(None, (flow.warning, segmenter.warning))),
         began=began,
     )
-
-
-def _check_folder(output: str) -> None:
-    """Raises InTheWayError if a user's file has a name that the demo or one of its jobs needs."""
-    ownership.check_output(output, ownership.Layout())
-    for folder, layout in {FLOW: layouts.FLOW, MODEL: layouts.TRAINING, MASKS: layouts.MASKS}.items():
-        ownership.check_output(storage.join(output, folder), layout)
 
 
 def _commands(output: str, videos: str | None, flow: Choice, segmenter: Choice) -> list[Command]:

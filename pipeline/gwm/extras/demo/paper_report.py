@@ -9,11 +9,10 @@ from statistics import fmean
 from typing import Any
 
 from gwm.config import DecodeLimits
+from gwm.extras.demo.folder import Summaries, total_units, write_summary
 from gwm.extras.demo.paper_inputs import truth_of, video_name
-from gwm.extras.demo.report import Summaries, total_units
 from gwm.extras.demo.sample import spread_frames
 from gwm.extras.evaluate.metrics import jaccard
-from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import Inputs, MaskRow, mask_rows
 from gwm.formats.names import sequence_name
@@ -60,7 +59,6 @@ def write_results(
         header=("command", "ran on"),
         rows=[(line, _ran_on(summary)) for line, summary in zip(typed, summaries.values(), strict=True)],
     )
-    units = total_units(summaries)
     report = Report(
         title="Guess What Moves: objects learned from motion",
         lead=LEAD,
@@ -70,16 +68,12 @@ def write_results(
         facts={**facts, "merging": ", ".join(_merging(summaries["segment"]["merging"]))},
         losses=read_losses(below(MODEL)),
         failures=quarantined_units(flow) + quarantined_units(masks),
-        num_failures=units["quarantined"],
+        num_failures=total_units(summaries)["quarantined"],
         commands=[*summaries.values()],
         links=[f"{MODEL}/{NAME}", f"{MASKS}/{NAME}"],
     )
     write_report(below(NAME), report)
-    summary = {
-        "command": "demo",
-        "report": below(NAME),
-        "units": units,
-        "seconds": round(time.monotonic() - began, 3),
+    results = {
         **scores,
         "optical_flow": flow.record.text("estimate_flow.estimator"),
         "engines": {name: each.get("engine") for name, each in summaries.items()},
@@ -87,8 +81,7 @@ def write_results(
         "merging": summaries["segment"]["merging"],
         "mlflow": open_mlflow,
     }
-    ownership.write_by_product(output, "summary.json", storage.encode_json(summary))
-    return summary
+    return write_summary(output, summaries, time.monotonic() - began, results)
 
 
 def _ran_on(summary: Mapping[str, Any]) -> str:

@@ -5,9 +5,9 @@ from dataclasses import replace
 from typing import Any
 
 from gwm.config import DecodeLimits
+from gwm.extras.demo.folder import Summaries, write_summary
 from gwm.extras.demo.networks import SEGMENTERS
 from gwm.extras.evaluate.report import frame_scores, read_score_table, score_tables
-from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import Inputs
 from gwm.formats.names import sequence_name
@@ -22,8 +22,6 @@ from gwm.report.training import held_out_samples
 RECORDING = "recording"
 """The folder with the rendered recording of a fixed camera, and its results."""
 NUM_SAMPLES = 24
-Summaries = Mapping[str, Mapping[str, Any]]
-"""The summary of each command that ran."""
 Below = Callable[..., str]
 """A function that returns the path of a name in the demo's output folder, or without a name that folder's path."""
 
@@ -80,12 +78,6 @@ def with_truth(sample: Sample, j: Mapping[tuple[str, int], float], truth: str) -
     return replace(sample, score=j.get((name, index)), truth_url=truth_url)
 
 
-def total_units(summaries: Summaries) -> dict[str, int]:
-    """Returns the numbers of done, skipped and quarantined units of all commands together."""
-    outcomes = ("done", "skipped", "quarantined")
-    return {name: sum(each["units"][name] for each in summaries.values()) for name in outcomes}
-
-
 def demo_summary(
     summaries: Summaries,
     below: Below,
@@ -95,14 +87,9 @@ def demo_summary(
 ) -> dict[str, Any]:
     """Writes and returns summary.json, with the unit counts of all commands, and J if there is ground truth."""
     scored = summaries.get("evaluate", {})
-    summary = {
-        "command": "demo",
-        "report": below(NAME),
-        "units": total_units(summaries),
-        "seconds": round(seconds, 3),
+    results = {
         **{key: scored[key] for key in ("protocol", "j_mean", "sequences", "frames") if key in scored},
         **({RECORDING: recording} if recording else {}),
         **({"new_scenes": new_scenes} if new_scenes else {}),
     }
-    ownership.write_by_product(below(), "summary.json", storage.encode_json(summary))
-    return summary
+    return write_summary(below(), summaries, seconds, results)

@@ -17,15 +17,14 @@ from gwm.extras.distill.assessment import both_finders
 from gwm.extras.distill.classes import scores_by_class
 from gwm.extras.evaluate.layouts import AUTO
 from gwm.extras.evaluate.objects.classes import PairedClasses
-from gwm.extras.evaluate.objects.scores import ComparedImage, compare, object_scores
-from gwm.extras.evaluate.objects.stages import AT_ONCE, ImagesToCompare, segmented
+from gwm.extras.evaluate.objects.scores import ComparedImage, object_scores
+from gwm.extras.evaluate.objects.stages import AT_ONCE, ImagesToCompare, compare_models
 from gwm.extras.evaluate.objects.truth import find_object_truth, with_images
-from gwm.extras.evaluate.validation_images import MAX_IMAGES
+from gwm.extras.evaluate.validation_images import evenly_sampled
 from gwm.formats.model import Model
 from gwm.io import storage
 from gwm.labels.truth.objects import ObjectTruth
 from gwm_model.detector.objects import Category
-from gwm_model.images import anchor_positions
 
 Compared = dict[str, list[ComparedImage]]
 """Some images with their true and their found objects, by the role of the model that has found these."""
@@ -52,14 +51,12 @@ class CompareBothModels(Stage[ImagesToCompare, tuple[int, Compared]]):
 
     def work(self, unit: ImagesToCompare) -> Iterator[tuple[int, Compared]]:
         """Yields the position of the first image, and the comparisons."""
-        compared = {}
+        compared: Compared = {role: [] for role in self._finders}
         with as_gwm_error(
             (UnitError, GwmError), "The detector is written, but a validation image cannot be scored"
         ):
-            for role, finder in self._finders.items():
-                rows = segmented(finder, [image.path for image in unit.images], self._limits)
-                pairs = zip(unit.images, rows, strict=True)
-                compared[role] = [compare(image, row, self._limits, with_masks=False) for image, row in pairs]
+            for role, _, image in compare_models(self._finders, unit.images, self._limits, with_masks=False):
+                compared[role].append(image)
         yield unit.first, compared
 
 
@@ -77,11 +74,9 @@ class ValidationBoxes:
         with as_gwm_error(GwmError, f"validation={data} cannot be used"):
             if (truth := find_object_truth(AUTO, data, config.classes)) is None:
                 raise GwmError("it has no boxes in the format of COCO, YOLO, Pascal VOC or LabelMe.")
-            images = [truth.images[index] for index in anchor_positions(len(truth.images), MAX_IMAGES)]
-            among_inputs = None if all(image.url for image in images) else config.images
-            truth = with_images(
-                replace(truth, images=images), EvaluateConfig(data=data, images=among_inputs, output="")
-            )
+            truth = evenly_sampled(truth)
+            among_inputs = None if all(image.url for image in truth.images) else config.images
+            truth = with_images(truth, EvaluateConfig(data=data, images=among_inputs, output=""))
         return ValidationBoxes(truth, config.decode)
 
     def score(self, run: Run, teacher: Model | None, tiles: int | None, detector: Model) -> dict[str, Any]:
@@ -89,8 +84,7 @@ class ValidationBoxes:
         compared = self._compare(run, CompareBothModels(teacher, tiles, detector, self.limits))
         scores: dict[str, Any] = {"images": len(self.truth.images), "true_objects": self.truth.counts.total()}
         for role, images in compared.items():
-            means = object_scores(images, with_masks=False).means
-            scores[role] = {key: round(value, 4) for key, value in means.items()}
+            scores[role] = object_scores(images, with_masks=False).rounded_means
         if detector.classes:
             scores["classes"] = self._scores_by_class(compared["detector"], detector.classes)
         return scores

@@ -20,8 +20,8 @@ from gwm.extras.evaluate.layouts import (
     found_layout,
     read_layout,
 )
-from gwm.extras.evaluate.objects.scores import ComparedImage, compare, object_scores
-from gwm.extras.evaluate.objects.stages import segmented
+from gwm.extras.evaluate.objects.scores import ComparedImage, object_scores
+from gwm.extras.evaluate.objects.stages import compare_models
 from gwm.extras.evaluate.objects.truth import find_object_truth, with_images
 from gwm.extras.evaluate.plan import FramesToScore, image_files, plan_scores
 from gwm.extras.evaluate.score_model import ModelScorer, ScoredFrame
@@ -75,8 +75,7 @@ class ValidationImages:
             planned = _some_of(plan_scores(config, truth, None)) if isinstance(truth, GroundTruth) else []
             files = [*image_files(planned)]
             if isinstance(truth, ObjectTruth):
-                images = [truth.images[at] for at in anchor_positions(len(truth.images), MAX_IMAGES)]
-                truth = with_images(replace(truth, images=images), config)
+                truth = with_images(evenly_sampled(truth), config)
                 files = [image_at(each.url) for each in truth.images]
                 say(f"gwm: the validation scores {truth.in_words()}")
         with without_log_messages():
@@ -136,6 +135,12 @@ def _layout_of(data: str) -> str:
         return "fbms59"
 
 
+def evenly_sampled(truth: ObjectTruth) -> ObjectTruth:
+    """Returns the ground truth of up to MAX_IMAGES evenly spaced images."""
+    positions = anchor_positions(len(truth.images), MAX_IMAGES)
+    return replace(truth, images=[truth.images[position] for position in positions])
+
+
 def _some_of(planned: Sequence[FramesToScore]) -> list[FramesToScore]:
     """Returns up to MAX_IMAGES evenly spaced frames of those that `gwm evaluate` scores by default."""
     counted = [unit.where(unit.in_official) for unit in planned]
@@ -161,19 +166,19 @@ def _score_objects(
     truth: ObjectTruth, finders: Mapping[str, ObjectFinder], limits: DecodeLimits, progress: Progress
 ) -> Validated:
     compared: dict[str, list[ComparedImage]] = {name: [] for name in finders}
-    urls, with_masks, likeness = [each.path for each in truth.images], truth.has_masks, []
-    tiled = (
-        replace(finder, min_confidence=0.0, tiles=finder.segmenter.default_tiles)
-        for finder in finders.values()
-    )
-    rows = [segmented(finder, urls, limits) for finder in tiled]
-    for image, *of_models in zip(truth.images, *rows, strict=True):
-        for name, row in zip(finders, of_models, strict=True):
-            compared[name].append(compare(image, row, limits, with_masks=with_masks))
-            likeness += [row.object_score] if image.objects else []
-        progress.advance()
-    scored = {name: object_scores(images, with_masks=with_masks) for name, images in compared.items()}
-    means = {name: {key: round(value, 4) for key, value in own.means.items()} for name, own in scored.items()}
+    likeness = []
+    as_evaluated = {
+        name: replace(finder, min_confidence=0.0, tiles=finder.segmenter.default_tiles)
+        for name, finder in finders.items()
+    }
+    for name, row, image in compare_models(as_evaluated, truth.images, limits, with_masks=truth.has_masks):
+        if truth.images[len(compared[name])].objects:
+            likeness.append(row.object_score)
+        compared[name].append(image)
+        if name == "trained":
+            progress.advance()
+    scored = {name: object_scores(images, with_masks=truth.has_masks) for name, images in compared.items()}
+    means = {name: own.rounded_means for name, own in scored.items()}
     scores: dict[str, Any] = {name: own["ap50"] for name, own in means.items()}
     scores |= {**truth.summary(), "classes": scored["trained"].classes}
     shown = zip(compared["trained"], truth.short_names(), scored["trained"].images, strict=True)

@@ -3,6 +3,9 @@
 A *layout* is a regular expression in which strftime's codes, such as %Y, stand for the parts of a time. Its groups that
 are named `between` match text between those parts, which belongs to the camera's name. The camera's name is what is
 left of the path without everything that differs between one camera's files.
+
+For example, the layout `%Y-%m-%d/%H/(?P<between>[^/]+/)%M[.]%S$` reads `2023-04-14/07/front/38.34.mp4` as 07:38:34 on
+14 April 2023, by the camera `front`.
 """
 
 import re
@@ -48,39 +51,70 @@ TIME_ZONE = (
 FOLDERS_BETWEEN = r"/(?P<between>(?:[^/]+/){0,3}?(?:[^/]*?[-_ ])??)"
 """Up to three folders and the start of a file's name, between a folder with the date and the time in that name."""
 UTC_LAYOUTS = (
-    r"PXL_%Y%m%d_%H%M%S%f",  # Google Pixel
-    r"%Y-%m-%d/%H/(?P<between>[^/]+/)%M\.%S$",  # Frigate
+    r"PXL_%Y%m%d_%H%M%S%f",  # Google Pixel: PXL_20220831_003137144
+    r"%Y-%m-%d/%H/(?P<between>[^/]+/)%M\.%S$",  # Frigate: 2023-04-14/07/front/38.34
 )
 """The layouts of recorders that are known to write UTC."""
+DATE_THEN_TIME = tuple(
+    date + DATE_TIME_SEPARATOR + time + AM_PM + TIME_ZONE
+    for time in (TIME_WITH_SECONDS, TIME_WITHOUT_SECONDS)
+    for date in DATES
+)
+"""What most recorders write, such as MDAlarm_20240115-143022 or Door - 2-19-2020, 11.21.12pm."""
+HOUR_FOLDER_WITH_UNITS = "".join(["%Y", "Y?", "%m", "M?", "%d", "D?", "%H", "H?"])
+"""A folder whose numbers may each be followed by the letter of their unit: 2022Y03M09D14H, or 2022030914."""
+MINUTE_FILE_WITH_UNITS = "".join([r"(?:E\d)?", "%M", "M", "%S", "S", r"\d*"])
+"""A file in such a folder, possibly with an event's kind before it and its length behind: E122M37S23."""
 LAYOUTS = (
     *UTC_LAYOUTS,
-    *(
-        date + DATE_TIME_SEPARATOR + time + AM_PM + TIME_ZONE
-        for time in (TIME_WITH_SECONDS, TIME_WITHOUT_SECONDS)
-        for date in DATES
-    ),
-    r"%YY?%mM?%dD?%HH?/(?:E\d)?%MM%SS\d*",  # Yi, Xiaomi
-    r"%Y%m%d/(?P<H>\d\d)/(?P<M>\d\d)$",  # Wyze, ATOM Cam
-    *(date + FOLDERS_BETWEEN + TIME_WITH_SECONDS + AM_PM for date in NUMERIC_DATES),  # Dahua, ZLMediaKit
+    *DATE_THEN_TIME,
+    f"{HOUR_FOLDER_WITH_UNITS}/{MINUTE_FILE_WITH_UNITS}",  # Yi, Xiaomi: 2022Y03M09D14H/22M37S23
+    r"%Y%m%d/(?P<H>\d\d)/(?P<M>\d\d)$",  # Wyze, ATOM Cam: 20260101/12/34
+    # Dahua, ZLMediaKit: 2025-01-10/001/dav/08/08.00.00
+    *(date + FOLDERS_BETWEEN + TIME_WITH_SECONDS + AM_PM for date in NUMERIC_DATES),
 )
 """All known layouts. The first that gives a valid time is used, and its match must end in the file's own name."""
 
 DATED_FOLDER = re.compile(
-    r"(?<!\d)(?:(?:19|20)\d\d[-_./Y]?[01]\d(?:[-_./M]?[0-3]\dD?(?:[-_ T]?\d\d(?:[-_.:]?\d\d){0,2}H?)?)?"
-    r"|\d\d[-_.]\d\d[-_.]20\d\d)(?!\d)|(?<=DCIM/)\d{3}"
+    r"""
+    (?<!\d) (?:
+        (?:19|20)\d\d [-_./Y]? [01]\d                       # a month, as 2024-05,
+        (?: [-_./M]? [0-3]\d D?                             # perhaps with its day,
+            (?: [-_ T]? \d\d (?:[-_.:]?\d\d){0,2} H? )?     # and then perhaps with a time
+        )?
+        | \d\d [-_.] \d\d [-_.] 20\d\d                      # or a day, as 28.05.2024
+    ) (?!\d)
+    | (?<=DCIM/) \d{3}                                      # or the counter in DCIM/100GOPRO
+    """,
+    re.VERBOSE,
 )
-"""A month, day or time in a folder's name, or the counter of a folder in DCIM."""
+"""What differs between the folders of one camera."""
 CHANNEL = r"((?<![a-z])(?:cam|camera|ch|channel)[-_ ]?\d{1,3}(?!\d))"
 """A camera's number, such as ch02. It is group 1 of the next two patterns, so that replacing them by it keeps it."""
-COUNTER = re.compile(CHANNEL + r"|\[.*?\]|(?<![\d.])\d\d[-.:]\d\d[-.:]\d\d|\d+(?=\D*$)|\d{3,}", re.IGNORECASE)
-"""What differs between one camera's files without a date: flags in brackets, a time, the last number, long numbers."""
+COUNTER = re.compile(
+    CHANNEL
+    + r"""
+    | \[.*?\]                                   # flags, as [M][0@0]
+    | (?<![\d.]) \d\d [-.:] \d\d [-.:] \d\d     # a time, as 08.00.00
+    | \d+ (?=\D*$)                              # the last number
+    | \d{3,}                                    # any long number
+    """,
+    re.IGNORECASE | re.VERBOSE,
+)
+"""What differs between one camera's files without a date."""
 VARYING_AFTER_TIME = re.compile(
     CHANNEL
-    + r"|\[.*?\]|\d+(?:[-.:]\d+){2,}(?:\s?[ap]m)?|(?<![a-z\d])(?!0\d+F$)(?=[a-f]*\d)[\da-f]{5,}(?![a-z\d])"
-    r"|\d{3,}|(?:part|seg)[-_ ]?\d+|(?<![a-z])[NEPM](?=[FRI]$)",
-    re.IGNORECASE,
+    + r"""
+    | \[.*?\]                                   # flags, as [M][0@0]
+    | \d+ (?:[-.:]\d+){2,} (?:\s?[ap]m)?        # the end time, as 08.59.59
+    | (?<![a-z\d]) (?!0\d+F$) (?=[a-f]*\d) [\da-f]{5,} (?![a-z\d])  # a size in hex, but not 0001F of a front camera
+    | \d{3,}                                    # any long number
+    | (?:part|seg) [-_ ]? \d+                   # the number of a part
+    | (?<![a-z]) [NEPM] (?=[FRI]$)              # a dashcam's mode, as the N of _NF
+    """,
+    re.IGNORECASE | re.VERBOSE,
 )
-"""What differs between them after the start time: flags, the end time, sizes in hex, counters, and a dashcam's mode."""
+"""What differs between one camera's files after their start time."""
 EXTENSION = re.compile(r"\.(?:[a-zA-Z]\w{1,4}|26[45]|3gp)$")
 """A file's extension, but not the seconds of a time such as 14.30.00."""
 AXIS_FILE = re.compile(r"(?<![^/])(\d{8}_\d{6})_[0-9A-F]{4}(?=\.mkv$)")
@@ -167,12 +201,10 @@ def _camera_around_time(
     within = "/".join(match.string[max(name_start, start) : stop] for start, stop in spans)
     within, num_hour_folders = re.subn(rf"(?<![^/]){hour}(?:hour)?/(?=[^/]*$)", "", within)
     before = stem[name_start : match.start()]
-    before = re.sub(
-        r"DST$|(?<!\d)0\d{3,}(?=[^/]*$)", "", before
-    )  # the mark of summer time, and padded counters
-    before = re.sub(
-        rf"(?<=\d\d/){hour}/(?=[^/]*$)", "", before
-    )  # a folder for the hour within one for the day
+    summer_time_or_padded_counter = r"DST$|(?<!\d)0\d{3,}(?=[^/]*$)"
+    before = re.sub(summer_time_or_padded_counter, "", before)
+    hour_folder_in_day_folder = rf"(?<=\d\d/){hour}/(?=[^/]*$)"
+    before = re.sub(hour_folder_in_day_folder, "", before)
     after = VARYING_AFTER_TIME.sub(r"\1", stem[max(name_start, match.end()) :])
     return _clean_camera_name(f"{before}{within}{after}"), num_hour_folders > 0
 

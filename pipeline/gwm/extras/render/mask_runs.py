@@ -1,4 +1,12 @@
-"""Downscales, splits and samples run-length encoded masks without decoding them at their full size."""
+"""Downscales, splits and samples run-length encoded masks without decoding them at their full size.
+
+COCO's runs go down the columns, so the pixel in column x and row y has the *position* x * height + y. The mask
+
+    . # .
+    # # .       has the runs 1, 3, 2: one pixel of background, three of foreground, and two of background.
+
+Its foreground has the positions 1, 2 and 3, and its *edges* are 1 and 4: where a run of foreground starts and stops.
+"""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -7,59 +15,61 @@ import cv2
 import numpy as np
 
 from gwm.common.errors import UnitError
-from gwm.formats.rle import encode_edges, run_lengths, run_lengths_of_each
+from gwm.formats.rle import check_runs, encode_edges, run_lengths_of_each
 from gwm.media.images import Mask
 from gwm_model.postprocessing.components import Labels
 
 DAMAGED = "one of its masks is damaged; gwm verify --repair removes the shard"
+GROWTH_CELLS = 2
+"""Labels grow by so many cells, so that they also cover the pixels that the coarser grid has lost."""
 
 
 class MaskRuns:
-    """A mask in COCO's run-length encoding, whose runs go down the columns."""
+    """A mask in COCO's run-length encoding."""
 
     def __init__(self, rle: bytes, height_px: int, width_px: int) -> None:
         """Parses the run lengths. Raises UnitError if they are damaged or do not cover exactly this size."""
-        try:
-            counts = run_lengths(rle)
-        except ValueError as error:
-            raise UnitError(DAMAGED) from error
-        if counts.sum() != height_px * width_px or (counts < 0).any():
-            raise UnitError(DAMAGED)
-        self._rle, self._size = rle, (height_px, width_px)
-        self._edges = counts.cumsum()[: len(counts) // 2 * 2]
-        """Where each run of foreground starts and stops."""
+        (runs,) = _checked_runs([rle], height_px, width_px)
+        self._rle = rle
+        self._size = height_px, width_px
+        num_foreground_runs = len(runs) // 2
+        self._edges = runs.cumsum()[: 2 * num_foreground_runs]
 
     def shrunk(self, height_px: int, width_px: int) -> Mask:
         """Returns the mask downscaled to this size, by sampling it at the centre of each cell of the coarser grid."""
-        rows, columns = _centres(height_px, self._size[0]), _centres(width_px, self._size[1])
+        sampled_rows = _centres(height_px, self._size[0])
+        sampled_columns = _centres(width_px, self._size[1])
         x, y = np.divmod(self._edges, self._size[0])
-        edges = np.searchsorted(columns, x) * height_px + np.searchsorted(rows, y) * np.isin(x, columns)
-        counts = np.diff(edges, prepend=0, append=height_px * width_px)
-        turned = np.repeat((np.arange(len(counts)) % 2).astype(np.uint8), counts).reshape(width_px, height_px)
-        return np.asarray(cv2.transpose(turned).view(np.bool_))
+        # In the small mask, an edge's position is the number of sampled pixels before it.
+        in_earlier_columns = np.searchsorted(sampled_columns, x) * height_px
+        in_own_column = np.searchsorted(sampled_rows, y) * np.isin(x, sampled_columns)
+        runs = np.diff(in_earlier_columns + in_own_column, prepend=0, append=height_px * width_px)
+        is_foreground = (np.arange(len(runs)) % 2).astype(np.uint8)
+        columns = is_foreground.repeat(runs).reshape(width_px, height_px)
+        return np.asarray(cv2.transpose(columns).view(np.bool_))
 
     def divided(self, labels: Labels) -> list[bytes]:
         """Splits the mask by a map of labels, and returns the run-length encoding of each label's part, from label 1.
 
-        The labels are on the grid of `shrunk`. They are first grown by two cells into unlabelled cells.
+        The labels are on the grid of `shrunk`.
         """
-        (height, width), (starts, stops) = self._size, self._edges.reshape(-1, 2).T
-        grown = labels.astype(np.float32)
-        for _ in range(2):
-            np.copyto(grown, cv2.dilate(grown, np.ones((3, 3), np.uint8)), where=grown == 0)
-        rows, columns = _centres(height, len(labels)), _centres(width, labels.shape[1])
-        if labels.max() == 1 and grown[rows[starts % height], columns[starts // height]].all():
+        height, width = self._size
+        grown = _grown(labels)
+        cell_of_row = _centres(height, labels.shape[0])
+        cell_of_column = _centres(width, labels.shape[1])
+
+        def labels_at(positions: np.ndarray) -> np.ndarray:
+            x = positions // height
+            return np.asarray(grown[cell_of_row[positions - x * height], cell_of_column[x]])
+
+        starts, stops = self._edges[::2], self._edges[1::2]
+        is_one_object = labels.max() == 1 and labels_at(starts).all()
+        if is_one_object:
             return [self._rle]
-        lengths = stops - starts
-        places = np.repeat(stops - lengths.cumsum(), lengths) + np.arange(lengths.sum())
-        x = places // height
-        owners, rles = grown[rows[places - x * height], columns[x]], []
-        for label in range(1, labels.max() + 1):
-            own = places[owners == label]
-            breaks = np.flatnonzero(np.diff(own) > 1)
-            edges = np.r_[own[:1], np.c_[own[breaks] + 1, own[breaks + 1]].ravel(), own[-1:] + 1]
-            rles.append(encode_edges(edges, height, width))
-        return rles
+        positions = _positions_in(starts, stops)
+        owners = labels_at(positions)
+        parts = (positions[owners == label] for label in range(1, labels.max() + 1))
+        return [encode_edges(_edges_of(part), height, width) for part in parts]
 
 
 class SampledPixels(NamedTuple):
@@ -74,26 +84,64 @@ class SampledPixels(NamedTuple):
 
 
 def sample_pixels(rles: Sequence[bytes], height_px: int, width_px: int, count: int) -> SampledPixels:
-    """Returns up to `count` evenly spread pixels of each of an image's masks. Raises UnitError if one is damaged."""
+    """Returns up to `count` evenly spread pixels of each of an image's masks. Raises UnitError if one is damaged.
+
+    All masks are handled at once, as one list of foreground runs. A pixel's *rank* is its place among all their pixels.
+    """
+    runs_by_mask = _checked_runs(rles, height_px, width_px)
+    lengths_by_mask = [runs[1::2] for runs in runs_by_mask]
+    areas = np.array([lengths.sum() for lengths in lengths_by_mask])
+    num_samples = np.minimum(areas, count)
+    owners = np.arange(len(rles)).repeat(num_samples)
+
+    # Sample k of n lies in the middle of the k-th of n equal parts of its mask: 2 of 10 pixels have the ranks 2 and 7.
+    k = np.arange(len(owners)) - _sums_before(num_samples)[owners]
+    ranks = _sums_before(areas)[owners] + (2 * k + 1) * areas[owners] // (2 * num_samples[owners])
+
+    # Within a run, positions and ranks differ by a constant, which its end tells.
+    stop_positions = np.concatenate([runs.cumsum()[1::2] for runs in runs_by_mask])
+    stop_ranks = np.concatenate(lengths_by_mask).cumsum()
+    samples_by_run = np.diff(ranks.searchsorted(stop_ranks), prepend=0)
+    positions = ranks + (stop_positions - stop_ranks).repeat(samples_by_run)
+    x = positions // height_px
+    return SampledPixels(x=x, y=positions - x * height_px, owners=owners, areas=areas)
+
+
+def _checked_runs(rles: Sequence[bytes], height_px: int, width_px: int) -> list[np.ndarray]:
     try:
-        runs = run_lengths_of_each(rles)
+        runs_by_mask = run_lengths_of_each(rles)
+        for runs in runs_by_mask:
+            check_runs(runs, height_px, width_px)
     except ValueError as error:
         raise UnitError(DAMAGED) from error
-    if any(own.sum() != height_px * width_px for own in runs) or (np.concatenate(runs) < 0).any():
-        raise UnitError(DAMAGED)
-    stops = np.concatenate([own.cumsum()[1::2] for own in runs])
-    foregrounds = [own[1::2] for own in runs]
-    areas = np.array([lengths.sum() for lengths in foregrounds])
-    # A pixel's rank is its place among the pixels of all masks.
-    totals = np.concatenate(foregrounds).cumsum()
-    counts = np.minimum(areas, count)
-    places = np.arange(counts.sum()) - (counts.cumsum() - counts).repeat(counts)
-    ranks = (2 * places + 1) * areas.repeat(counts) // (2 * counts).repeat(counts)
-    ranks += (areas.cumsum() - areas).repeat(counts)
-    ranks_in_run = np.diff(ranks.searchsorted(totals), prepend=0)
-    positions = ranks + (stops - totals).repeat(ranks_in_run)
-    x = positions // height_px
-    return SampledPixels(x, positions - x * height_px, np.arange(len(rles)).repeat(counts), areas)
+    return runs_by_mask
+
+
+def _grown(labels: Labels) -> np.ndarray:
+    """Returns a map in which each label has spread into the unlabelled cells around it."""
+    grown = labels.astype(np.float32)
+    for _ in range(GROWTH_CELLS):
+        np.copyto(grown, cv2.dilate(grown, np.ones((3, 3), np.uint8)), where=grown == 0)
+    return grown
+
+
+def _positions_in(starts: np.ndarray, stops: np.ndarray) -> np.ndarray:
+    """Returns all positions in some runs: 1, 2, 3, 7, 8 for the starts 1, 7 and the stops 4, 9."""
+    lengths = stops - starts
+    return np.asarray(np.arange(lengths.sum()) + (starts - _sums_before(lengths)).repeat(lengths))
+
+
+def _edges_of(positions: np.ndarray) -> np.ndarray:
+    """Returns the edges of the runs that ascending positions form: 1, 4, 7, 9 for 1, 2, 3, 7, 8."""
+    before_gaps = np.flatnonzero(np.diff(positions) > 1)
+    starts = np.concatenate([positions[:1], positions[before_gaps + 1]])
+    stops = np.concatenate([positions[before_gaps], positions[-1:]]) + 1
+    return np.stack([starts, stops], 1).ravel()
+
+
+def _sums_before(counts: np.ndarray) -> np.ndarray:
+    """Returns for each count the sum of those before it: 0, 3, 5 for 3, 2, 4."""
+    return np.asarray(counts.cumsum() - counts)
 
 
 def _centres(count: int, other: int) -> np.ndarray:

@@ -10,7 +10,7 @@ import numpy as np
 from pycocotools import mask as coco
 
 from gwm.common.console import counted, say_once
-from gwm.formats.rle import run_lengths
+from gwm.formats.rle import check_runs, run_lengths
 from gwm.io import storage
 from gwm.labels.label_files.coco import CocoAnnotation, CocoFile, Polygons, Runs
 from gwm.labels.label_files.entries import LabelError, errors_of, label_name, parse_json, text_of
@@ -51,9 +51,7 @@ def read_label_file(url: str) -> ObjectTruth:
 
 def checked_runs(rle: bytes, size: Size) -> dict[str, Any]:
     """Returns an RLE as pycocotools takes it, which may never return for runs that do not fill the image."""
-    runs = run_lengths(rle)
-    if runs.sum() != size[0] * size[1] or runs.min() < 0:
-        raise ValueError(f"a mask does not fit {size[1]} x {size[0]} pixels")
+    check_runs(run_lengths(rle), *size)
     return {"size": [*size], "counts": rle}
 
 

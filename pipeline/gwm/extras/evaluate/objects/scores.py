@@ -87,6 +87,11 @@ class ObjectScores:
     classes: dict[str, dict[str, Any]]
     """For each category, `true_objects` and `recall`."""
 
+    @property
+    def rounded_means(self) -> dict[str, float]:
+        """The means as a summary's `validation` has them."""
+        return {name: round(mean, 4) for name, mean in self.means.items()}
+
 
 def compare(truth: ImageObjects, row: MaskRow, limits: DecodeLimits, *, with_masks: bool) -> ComparedImage:
     """Returns an image's true and found objects as COCO annotations. Raises GwmError if the two do not fit together.
