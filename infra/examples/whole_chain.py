@@ -15,8 +15,6 @@ from ray.data.expressions import col
 import gwm
 
 ROWS_OF_A_FILE = 1_000_000
-MIN_QUALITY = 0.8
-MIN_AREA = 0.005
 
 
 def main() -> None:
@@ -28,6 +26,9 @@ def main() -> None:
     parser.add_argument("--prepare-config", default="conf/paper/cpu/prepare.yaml")
     parser.add_argument("--train-config", default="conf/paper/cpu/train.yaml")
     parser.add_argument("--num-workers", type=int, default=2, help="the DDP workers of the training")
+    parser.add_argument(
+        "--min-quality", type=float, default=0.8, help="masks that are less sharp are dropped"
+    )
     given = parser.parse_args()
     flow, model, masks = (f"{given.output}/{name}" for name in ("flow", "model", "masks"))
 
@@ -40,7 +41,7 @@ def main() -> None:
     # Only these columns are read. Without a mask, a row has no quality, and so the filter drops it.
     columns = ["source", "frame_index", "height_px", "width_px", "mask_rle", "area_fraction", "quality"]
     rows = gwm.read_masks(masks, columns=columns)
-    good = rows.filter(expr=(col("quality") >= MIN_QUALITY) & (col("area_fraction") >= MIN_AREA))
+    good = rows.filter(expr=col("quality") >= given.min_quality)
     num_files = math.ceil(rows.count() / ROWS_OF_A_FILE)
     good.repartition(num_files).write_parquet(f"{given.output}/good-masks", mode=ray.data.SaveMode.OVERWRITE)
 

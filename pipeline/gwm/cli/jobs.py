@@ -7,6 +7,7 @@ only once, so two simultaneous submissions start one job.
 import json
 import logging
 import os
+import shutil
 import sys
 import tempfile
 import time
@@ -180,6 +181,7 @@ def _send(
         entrypoint = f'export {TRACKING_VARIABLE}="{chosen}" && {entrypoint}'
     with tempfile.TemporaryDirectory(prefix="gwm-submit-") as folder:
         Path(folder, f"{command}.yaml").write_text(as_yaml(config))
+        _copy_own_network(config, folder)
         client.submit_job(
             submission_id=job_id,
             entrypoint=entrypoint,
@@ -187,7 +189,7 @@ def _send(
             entrypoint_resources=ON_THE_HEAD,
             runtime_env={
                 "working_dir": folder,
-                "py_modules": _modules_for(config),
+                "py_modules": [str(Path(package.__path__[0])) for package in (gwm_model, gwm)],
                 "env_vars": {"RAY_JOB_STOP_WAIT_TIME_S": str(SECONDS_TO_STOP)} | variables,
             },
             metadata={
@@ -199,12 +201,13 @@ def _send(
         )
 
 
-def _modules_for(config: Any) -> list[str]:
-    """Returns the packages and files that a job needs: gwm's, and those of a user's flow network."""
-    modules = [str(Path(package.__path__[0])) for package in (gwm_model, gwm)]
-    if isinstance(config, PrepareConfig) and config.estimate_flow.is_own_network:
-        modules += user_code.files_of(config.estimate_flow.estimator)
-    return modules
+def _copy_own_network(config: Any, folder: str) -> None:
+    """Copies the code of a user's flow network, if any, into a job's folder, from which all its processes import."""
+    if not (isinstance(config, PrepareConfig) and config.estimate_flow.is_own_network):
+        return
+    for path in map(Path, user_code.files_of(config.estimate_flow.estimator)):
+        copy = shutil.copytree if path.is_dir() else shutil.copyfile
+        copy(path, Path(folder, path.name))
 
 
 def _follow(client: JobSubmissionClient, job_id: str, config: Any) -> int:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 ReadUnits = Callable[[Sequence[str]], Iterator[pa.Table]]
 """Yields the rows of the shards that have these unit IDs. It runs on Ray's workers."""
 
-BLOCK_BYTES = 2**25
+BLOCK_BYTES = 2**26
 """Decoded rows are handed to Ray in tables of about this size, however large their shard is."""
 
 
@@ -51,7 +51,10 @@ def lazy_dataset(name: str, shards: ShardIndex, read: ReadUnits, row_bytes: int)
             parts = zip(np.array_split(units, num_tasks), np.array_split(num_rows, num_tasks), strict=True)
             return [_read_task(read, own, int(rows.sum()), row_bytes) for own, rows in parts]
 
-    return ray.data.read_datasource(Shards())  # type: ignore[no-untyped-call]
+    # Ray would cut few shards into its least number of blocks, and each block waits for a turn of its scheduler.
+    are_few = len(units) < ray.data.DataContext.get_current().read_op_min_num_blocks
+    source = Shards()  # type: ignore[no-untyped-call]
+    return ray.data.read_datasource(source, override_num_blocks=len(units) if are_few else None)
 
 
 def _read_task(

@@ -24,6 +24,12 @@ RELEASED = sorted(record.parent for record in TESTS.glob("released/**/dataset.js
 QUICK = ("released/fb2ae98/flow", "released/fb2ae98/masks", "released/b294a060/outputs/masks")
 
 
+@pytest.fixture(autouse=True)
+def _no_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Some stored outputs have killed jobs of another machine, which would be watched for a minute."""
+    monkeypatch.setattr("gwm.cli.unfinished.SILENT_AFTER_S", 0)
+
+
 def released(kind: str) -> list[Any]:
     """The stored outputs of a kind that have shards. Most are for the slow tier."""
     outputs = [each for each in RELEASED if kind_of(str(each)) == kind and any(each.glob("shards/*.parquet"))]
@@ -180,10 +186,7 @@ def test_files_of_others_are_no_rows(made: Path, tmp_path: Path) -> None:
     assert len(gwm.read_masks(masks).take_all()) == 13
 
 
-def test_an_unfinished_job_gets_the_commands_warning(
-    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setattr("gwm.cli.unfinished.SILENT_AFTER_S", 0)  # for a job of another machine
+def test_an_unfinished_job_gets_the_commands_warning(capfd: pytest.CaptureFixture[str]) -> None:
     gwm.read_flow(TESTS / "released/557ec1a1/jobs/killed")
     assert "is incomplete, because gwm prepare" in capfd.readouterr().err
 
