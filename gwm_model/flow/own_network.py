@@ -119,7 +119,8 @@ def _digest(make: Callable[[str], object], network: nn.Module, weights: str) -> 
             digest.update(hashlib.file_digest(file, "sha256").digest())
     layers = dict.fromkeys(map(type, network.modules()))
     own_layers = [layer for layer in layers if _package_of(layer) == _package_of(make)]
-    for code in (make, *own_layers):
+    own_code: list[Callable[..., object]] = [make, *own_layers]
+    for code in own_code:
         with suppress(OSError, TypeError):  # it has no source file
             without_comments_and_spaces = re.sub(r"#.*|\s", "", inspect.getsource(code))
             digest.update(without_comments_and_spaces.encode())

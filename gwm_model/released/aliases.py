@@ -369,7 +369,8 @@ NAMES = {
     "gwm.formats.masks": _moved("gwm.released", "MAX_INDEX indexed_objects"),
     "gwm.extras.demo.demo": {
         **_moved("gwm.extras.demo.networks", "is_cached"),
-        **_moved("gwm.extras.demo.report", "Below NUM_SAMPLES Summaries with_truth"),
+        **_moved("gwm.extras.demo.folder", "Summaries"),
+        **_moved("gwm.extras.demo.report", "Below NUM_SAMPLES with_truth"),
     },
     "gwm.extras.export.shards": {
         "read_masks": "rows_to_export",

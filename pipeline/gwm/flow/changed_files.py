@@ -15,11 +15,10 @@ from gwm.common.console import counted, printable, say
 from gwm.common.errors import UnitError
 from gwm.config import PrepareConfig
 from gwm.engine.planning import frames_as_begun
-from gwm.flow.estimate_flow import resize_flow
 from gwm.flow.flow_files import files_by_stem, frame_stems, read_dense_flow
 from gwm.formats.dataset import Dataset
 from gwm.formats.flow_folders import files_stamp, flow_folders, record_stamp, recorded_stamp
-from gwm.formats.flow_record import encode_flow, flow_column, has_flow_column, stored_integers
+from gwm.formats.flow_record import encode_flow, flow_column, has_flow_column, resize_flow, stored_integers
 from gwm.formats.manifest import ShardEntry
 from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed

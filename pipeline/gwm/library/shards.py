@@ -54,7 +54,10 @@ def lazy_dataset(name: str, shards: ShardIndex, read: ReadUnits, row_bytes: int)
     # Ray would cut few shards into its least number of blocks, and each block waits for a turn of its scheduler.
     are_few = len(units) < ray.data.DataContext.get_current().read_op_min_num_blocks
     source = Shards()  # type: ignore[no-untyped-call]
-    return ray.data.read_datasource(source, override_num_blocks=len(units) if are_few else None)
+    dataset: ray.data.Dataset = ray.data.read_datasource(
+        source, override_num_blocks=len(units) if are_few else None
+    )
+    return dataset
 
 
 def _read_task(

@@ -182,4 +182,5 @@ def test_only_one_module_builds_an_optimiser_for_a_network() -> None:
     sources = [
         path for folder in ("gwm_model", "pipeline", "infra") for path in (PROJECT / folder).rglob("*.py")
     ]
+    sources.remove(PROJECT / "infra/examples/own_network.py")  # a user's program
     assert [*filter(builds_optimiser, sources)] == [PROJECT / "gwm_model/learning/optimisation.py"]

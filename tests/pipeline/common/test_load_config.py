@@ -58,8 +58,8 @@ def test_texts_stay_as_they_are_and_numbers_are_numbers(text: str, tmp_path: Pat
         ("decode.stride=fast", "Wrong value for 'decode.stride': Input should be a valid integer"),
         (
             "estimate_flow.estimator=raft",
-            "should be 'raft_large', 'raft_small', 'neuflow2', "
-            "'rpknet', 'sea_raft_s', 'dpflow', 'waft_dav2_a2' or 'dis'",
+            "must be raft_large, raft_small, neuflow2, rpknet, sea_raft_s, dpflow, waft_dav2_a2, dis or a "
+            "package.module:name, not raft.",
         ),
         ("estimate_flow.gaps=[1,x]", "Wrong value for 'estimate_flow.gaps.1'"),
         ("decode.stride", "Expected key=value, got 'decode.stride'."),

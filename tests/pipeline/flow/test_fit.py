@@ -5,8 +5,8 @@ import numpy as np
 import pytest
 import torch
 
-from gwm.flow.estimate_flow import resize_flow
 from gwm.flow.fit import likely_mistake
+from gwm.formats.flow_record import resize_flow
 from gwm.media.video import Frames
 from gwm_model.flow.estimator import load_flow_estimator
 

@@ -53,7 +53,7 @@ def interrupt(patch, name, calls):
 
 
 @pytest.fixture
-def passing(monkeypatch):
+def passing(seen, monkeypatch):
     """Writes a video in which two balls touch as they pass each other."""
     monkeypatch.setattr(fine_tuning, "NUM_STEPS", 4)
     film([picture((12 + step, 18), (52 - step, 29)) for step in range(40)])
