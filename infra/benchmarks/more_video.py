@@ -34,6 +34,7 @@ LEFT_OUT = ("blackswan", "paragliding", "zebrafish-larvae")
 TRAININGS = {
     "8 of DAVIS's training videos": ("davis-8",),
     "all of those": ("davis",),
+    "twelve frames of each, with SegTrack and clips of actors": ("davis-12", "segtrack-12", "actors"),
     "with SegTrack, clips of actors and fish, and other footage": (
         "davis",
         "segtrack",
@@ -65,7 +66,7 @@ class Row:
 
 
 def groups(segtrack: Path) -> dict[str, Group]:
-    """Returns the groups by name. Videos give four or five frames each, and clips of a few seconds give two."""
+    """Returns the groups by name. Videos give four or five frames each, or about twelve, and short clips give two."""
     data = DATA.resolve()
     davis = sorted(data.glob("DAVIS2016-train/videos/*.mp4"))
     sequences = sorted(path for path in (segtrack / "JPEGImages").iterdir() if path.is_dir())
@@ -79,6 +80,8 @@ def groups(segtrack: Path) -> dict[str, Group]:
     return {
         "davis-8": Group(davis[::4], 40),
         "davis": Group(davis, 160),
+        "davis-12": Group(davis, 360),
+        "segtrack-12": Group(sequences, 160),
         "segtrack": Group(sequences, 4 * len(sequences)),
         "others": Group(others, 4 * len(others)),
         "actors": Group(actors, 2 * len(actors)),
