@@ -30,10 +30,10 @@ BORDER_PX = 2
 """Width of the strips along the image's four edges in which regions are compared."""
 BORDER_SHARE = 0.3
 """An edge counts as fully covered if the mean probability in its strip is above this."""
-BORDER_WEIGHT = 4.0
-"""What a region's squared share of the border adds to a cut of patches. The square spares objects that touch it."""
-AREA_WEIGHT = 0.5
-"""What the object's area takes off a cut of patches. Values up to 1 score alike on DAVIS's training videos."""
+BORDER_WEIGHT = 2.0
+"""What the object's share of the upper border adds to a cut of patches. With 4, close-ups begin to lose their heads."""
+AREA_WEIGHT = 1.0
+"""What its area takes off. So a region gains if it is less than half as dense at the upper border as in the image."""
 NO_OBJECT_COST = 10.0
 """The cost of a side that is too small for an object. It exceeds any other, so such a side is the last choice."""
 TIE = 1e-9
@@ -105,17 +105,20 @@ def merge_by_patches(
 
     A thin or mixed region then weighs no more than its patches. `usual_border` is each region's `border_share` in the
     training frames, and the region with the most is always background. So an object may touch the border, or fill most
-    of the image. Without it, the image's upper border takes its place, which objects touch least.
+    of the image. Without it, the image's own border takes its place, and its upper part, which objects touch least,
+    counts more.
 
-    Two terms decide where the cut hardly does. A region with much of that border is costly, since sky and ground may
-    differ more than the object does. A region's area is a gain, since in training it moved unlike the background.
+    Two terms decide where the cut hardly does. A region's share of this image's upper border is a cost, since a spare
+    region may hold scenery that differs more from the rest than the object does. Its area is a gain, since in training
+    it moved unlike the background.
     """
     shares = _patch_shares(masks, features)
     videos = _video_indices(video_ids)
     affinity = _video_means(_summed_patch_affinity(shares, features).double(), videos)
     area = _video_means(shares.double().mean(2), videos)
+    upper_border = _video_means(_upper_border_share(masks), videos)
     if usual_border is None:
-        border = _video_means(_upper_border_share(masks), videos)
+        border = _video_means(border_share(masks), videos) + upper_border
     else:
         border = usual_border.to(area).expand_as(area)
 
@@ -124,7 +127,7 @@ def merge_by_patches(
     background_side = splits.T[border.argmax(1)]
     objects = (splits != background_side[:, :, None]).long()
 
-    region_costs = BORDER_WEIGHT * border.square() - AREA_WEIGHT * area
+    region_costs = BORDER_WEIGHT * upper_border - AREA_WEIGHT * area
     costs = normalized_cut(affinity, splits) + (objects * region_costs[:, None]).sum(2)
     costs = costs.clamp_max(NO_OBJECT_COST)
     has_tiny_side = _smaller_side_sums(area, splits) < OBJECT_AREA

@@ -65,6 +65,18 @@ def test_an_objects_parts_are_cut_from_sky_and_ground_though_those_differ_more()
     assert merge_by_patches(masks, features, usual_border=usual_border)[0, :4].tolist() == [0, 0, 1, 1]
 
 
+@pytest.mark.parametrize("usual_border", [None, torch.tensor([0, 0.05, 0.95])])
+def test_scenery_in_a_spare_region_is_no_object_though_it_differs_most(
+    usual_border: torch.Tensor | None,
+) -> None:
+    regions = torch.full((20, 20), 2)
+    regions[:6, :14] = 1  # houses, which hold most of the upper border
+    regions[10:16, 14:17] = 0  # a walker
+    looks = torch.tensor([[0.5, 0, 1], [0, 1, 0], [0, 0, 1]])
+    masks, features = F.one_hot(regions).permute(2, 0, 1)[None].float(), looks[regions].permute(2, 0, 1)[None]
+    assert merge_by_patches(masks, features, usual_border=usual_border).tolist() == [[1, 0, 0]]
+
+
 def close_up(*, coat_top: int) -> tuple[torch.Tensor, torch.Tensor]:
     """A hat (region 0), and a coat (1) that fills the image from this row down, before a wall (2); 3 is empty."""
     regions = torch.full((20, 20), 2)
