@@ -253,7 +253,7 @@ class TracksConfig:
     min_length_s: float = 0.1
     """An object that is visible for less time in total counts as flicker, and gets no track ID."""
     num_objects: int | None = None
-    """How many objects each video has, if that is known. It limits the number of track IDs."""
+    """How many objects each video has, if that is known. It limits the track IDs, and saves tracks that it needs."""
 
     def __post_init__(self) -> None:
         at_least(0, max_hidden_s=self.max_hidden_s, min_length_s=self.min_length_s)

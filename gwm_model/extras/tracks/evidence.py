@@ -21,6 +21,9 @@ class EvidenceSettings:
     """A track is brief if it is seen for less time, at the tempo of pedestrians."""
     doubtful_share: float = 0.9
     """It is doubtful beside another if its median score is below this share of the other's."""
+    sure_score: float = 0.7
+    long_s: float = 2.0
+    """A track of at least that median score, which is seen for this long, is an object whatever it lies on."""
     max_covered_share: float = 0.4
     """A brief or doubtful track is no object if stronger ones cover more of its boxes, on average."""
     faint_share: float = 0.75
@@ -56,9 +59,16 @@ def _is_object(window: Window, track: Track, usual_score: float, places: "_Place
     score = float(np.median(window.detections["score"][track]))
     if score < EVIDENCE.faint_share * usual_score and _is_flicker(window, track):
         return False
-    is_brief = len(track) < min(window.frames_in(EVIDENCE.brief_s), len(window.rows_by_frame))
+    if score >= EVIDENCE.sure_score and _lasts(window, track, EVIDENCE.long_s):
+        return True
+    is_brief = not _lasts(window, track, EVIDENCE.brief_s)
     min_rival_score = 0.0 if is_brief else score / EVIDENCE.doubtful_share
     return places.covered_share(track, min_rival_score) <= EVIDENCE.max_covered_share
+
+
+def _lasts(window: Window, track: Track, seconds: float) -> bool:
+    """Whether a track is seen for so long at the tempo of pedestrians, or else throughout its window."""
+    return len(track) >= min(window.frames_in(seconds), len(window.rows_by_frame))
 
 
 def _is_flicker(window: Window, track: Track) -> bool:

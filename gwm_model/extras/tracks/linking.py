@@ -115,13 +115,12 @@ def _link_window(
 def _find_tracks(window: Window) -> list[Track]:
     """Runs all steps of linking on one window, and sets the window's tempo from the speed of its tracklets."""
     settings = window.settings
-    tracks = build_tracklets(window)
-    if not settings.has_whole_objects:
-        tracks = drop_tiny_fragments(window, tracks)
+    tracklets = build_tracklets(window)
+    tracks = tracklets if settings.has_whole_objects else drop_tiny_fragments(window, tracklets)
     window.tempo = max(1.0, mean_speed(window, tracks) / PEDESTRIAN_SPEED)
 
-    tracks = _join_in_passes(window, tracks)
-    tracks = _remove_duplicates_and_parts(window, tracks)
+    joined = _join_in_passes(window, tracks)
+    tracks = _remove_duplicates_and_parts(window, joined)
     tracks = correct_id_switches(window, tracks)
     tracks = join_tracks(window, tracks, max_hidden_s=0.0, max_cost=MAX_COST)
     tracks = _remove_duplicates_and_parts(window, tracks)
@@ -131,8 +130,36 @@ def _find_tracks(window: Window) -> list[Track]:
     if not settings.has_whole_objects:
         tracks = drop_brief_small_tracks(window, tracks)
     if settings.num_objects:
+        candidates = [track for track in (*joined, *tracklets) if len(track) >= min_frames]
+        tracks += _needed_tracks(window, tracks, candidates, settings.num_objects)
         tracks = limit_track_count(window, tracks, settings.num_objects)
     return tracks
+
+
+def _needed_tracks(
+    window: Window, tracks: Sequence[Track], candidates: Sequence[Track], num_objects: int
+) -> list[Track]:
+    """Returns the dropped candidates in most of whose frames there would be too few objects, the strongest first.
+
+    An object counts from its first detection to its last, so that no fragment takes the place of a hidden one.
+    """
+    is_taken = np.zeros(len(window.detections), bool)
+    is_taken[[*window.merged_into]] = True
+    num_present = np.zeros(len(window.detections), int)
+
+    def take(track: Track) -> None:
+        is_taken[track] = True
+        first_s, last_s = window.times_s[track[0]], window.times_s[track[-1]]
+        num_present[(first_s <= window.times_s) & (window.times_s <= last_s)] += 1
+
+    for track in tracks:
+        take(track)
+    needed = []
+    for track in sorted(candidates, key=lambda track: -window.detections["score"][track].sum()):
+        if not is_taken[track].any() and np.median(num_present[track]) < num_objects:
+            needed.append(track)
+            take(track)
+    return needed
 
 
 def _join_in_passes(window: Window, tracklets: Sequence[Track]) -> list[Track]:

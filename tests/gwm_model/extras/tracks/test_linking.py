@@ -79,13 +79,13 @@ def test_an_object_that_has_left_passes_its_id_to_none_that_appears_near_the_bor
     assert (ids[0], ids[-1]) == ([1], [2])
 
 
-def linked_whole(scene, seconds=4, rate=10):
+def linked_whole(scene, seconds=4, rate=10, **options):
     """Links a detector's objects. `scene` returns their x, y, side, confidence and class at a time."""
     timed = [*frames(lambda time_s: [each[:3] for each in scene(time_s)], seconds, rate)]
     for time_s, detections in timed:
         detections["score"] = [each[3] for each in scene(time_s)]
         detections["component"] = [each[4] for each in scene(time_s)]
-    return {*map(tuple, link(timed, LinkSettings(step_s=1 / rate, max_hidden_s=2.0, **WHOLE)))}
+    return {*map(tuple, link(timed, LinkSettings(step_s=1 / rate, max_hidden_s=2.0, **WHOLE | options)))}
 
 
 PAIR = [(100, 50, 40, 0.8, 0), (140, 50, 40, 0.8, 0)]
@@ -115,6 +115,39 @@ PAIR = [(100, 50, 40, 0.8, 0), (140, 50, 40, 0.8, 0)]
 def test_a_track_needs_evidence(spare, last_s, track_id):
     ids = linked_whole(lambda time_s: PAIR + [spare] * (1 < time_s < last_s))
     assert ids == {(1, 2), (1, 2, track_id)}
+
+
+@pytest.mark.parametrize(
+    ("large", "small"),
+    [((100, 40, 100, 0.95, 0), (174, 70, 60, 0.84, 0)), ((100, 40, 90, 0.95, 0), (140, 80, 45, 0.8, 0))],
+    ids=["a calf that is 43 % on its cow", "a child in front of a person"],
+)
+def test_a_long_and_confident_track_stays_whatever_it_lies_on(large, small):
+    def scene(time_s):
+        return [(x + 5 * time_s, *rest) for x, *rest in (large, small)]
+
+    assert linked_whole(scene, seconds=20, rate=25) == {(1, 2)}
+
+
+@pytest.mark.parametrize(("num_objects", "ids"), [(None, (1, 0, 0)), (1, (1, 0, 0)), (2, (1, 0, 2))])
+def test_a_doubtful_track_stays_if_the_number_of_objects_needs_it(num_objects, ids):
+    scene = [(100, 40, 100, 0.9, 0), (105, 45, 30, 0.35, 0), (160, 70, 60, 0.5, 0)]
+    assert linked_whole(lambda _: scene, num_objects=num_objects) == {ids}
+
+
+@pytest.mark.parametrize("side", [10, 25], ids=["tiny", "small"])
+@pytest.mark.parametrize(("num_objects", "last_id"), [(None, 1), (2, 2)])
+def test_a_small_companion_is_no_part_if_the_number_of_objects_needs_it(side, num_objects, last_id):
+    ids = linked(lambda t: [(5 * t, 0, 60), (5 * t + 61, 20, side)], 4, num_objects=num_objects)
+    assert {*map(tuple, ids)} == {(1, last_id)}
+
+
+def test_no_part_takes_the_place_of_a_hidden_object():
+    def scene(time_s):
+        other = (300, 50, 40, 0.8, 0) if not 1 < time_s < 2.5 else (105, 55, 15, 0.4, 0)
+        return [(100, 50, 40, 0.8, 0), other]
+
+    assert linked_whole(scene, num_objects=2) == {(1, 2), (1, 0)}
 
 
 def test_a_doubtful_object_that_crosses_the_frame_quickly_has_a_track():
