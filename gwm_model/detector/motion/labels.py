@@ -22,6 +22,8 @@ class CorrectionSettings:
     matching_iou: float = 0.5
     inside_share: float = 0.6
     """One box lies in another that holds this share of it."""
+    tiny_px: float = 12.0
+    """A label in a smaller mover is no object beside its shadow, but a box that is a few pixels too small."""
     small_quantile: float = 0.25
     speck_share: float = 0.6
     """A mover is a speck below this share of the size that a video's confirmed objects have at that quantile."""
@@ -62,6 +64,7 @@ def corrected(of_teacher: Sequence[Instance], motion: FrameMotion, *, is_short_c
         if is_short_clip or (instance.confidence >= MIN_CONFIDENCE and not never_moves):
             resting.append(instance)
     passing = [mover.instance for mover in unmatched if mover.passes_by]
+    standing = [instance for instance in standing if not _lies_in_tiny(instance, passing)]
     added = [
         replace(mover, confidence=_as_label(mover))
         for mover in passing
@@ -152,6 +155,12 @@ def _joined(instance: Instance, mover: Mover) -> Instance:
 def _lie_in(boxes: Boxes, others: Boxes) -> np.ndarray:
     """Returns for each pair whether the first box lies in the second."""
     return np.asarray(intersections(boxes, others) > CORRECTION.inside_share * area(boxes)[:, None])
+
+
+def _lies_in_tiny(label: Instance, movers: Sequence[Instance]) -> bool:
+    """Whether a label lies in a tiny mover, which outlines the object better than a teacher does."""
+    boxes = boxes_of(movers)
+    return bool(_lie_in(boxes_of([label]), boxes[size(boxes) < CORRECTION.tiny_px]).any())
 
 
 def _is_explained(mover: Instance, objects: Sequence[Instance]) -> bool:

@@ -1,6 +1,5 @@
 """Finds the things that move in the frames of a static camera, by background subtraction at the frames' resolution."""
 
-import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -26,9 +25,8 @@ from gwm_model.scene.background import (
 class MoverSettings:
     """The tuned values of the background subtraction. A ratio is a pixel's difference, divided by its usual one."""
 
-    usual_side_px: int = 640
-    """The sizes in pixels hold for frames up to the area of this square, and grow with the side of a larger frame."""
     blur_px: float = 0.8
+    """No size in pixels grows with the frame, which may show tiny objects. `without_specks` drops the dust."""
     noise_blur_px: int = 5
     outline_px: int = 2
     least_noise: float = 2.0
@@ -132,11 +130,10 @@ class StaticScene:
             return None
         model = Background.of(*aligned)
         background = _blurred(model.median.astype(np.uint8))
-        noise_blur_px = _scaled(MOVERS.noise_blur_px, background)
         return StaticScene(
             view=view.picture,
             background=background,
-            noise=cv2.blur(model.spread[..., 0], (noise_blur_px, noise_blur_px)) + MOVERS.least_noise,
+            noise=cv2.blur(model.spread[..., 0], (MOVERS.noise_blur_px,) * 2) + MOVERS.least_noise,
             unrest=np.ascontiguousarray(model.spread[..., 1]),
             references=np.stack(
                 [_exposed_as(_blurred(frame), background, within) for frame in aligned.frames]
@@ -166,29 +163,18 @@ class StaticScene:
         return motion._replace(movers=movers)
 
 
-def _zoom(frame: np.ndarray) -> float:
-    """Returns the factor by which the sizes in `MoverSettings` grow for a frame of this resolution."""
-    return max(1.0, math.sqrt(frame.shape[0] * frame.shape[1]) / MOVERS.usual_side_px)
-
-
-def _scaled(side_px: int, frame: np.ndarray) -> int:
-    """Returns a kernel's side for a frame. It is odd, so that the kernel shifts nothing."""
-    return 2 * int(side_px * _zoom(frame) / 2) + 1
-
-
 def _watched_pixels(mask: Bool[np.ndarray, "h w"], within: Region) -> np.ndarray:
     return mask if within is None else mask[within]
 
 
 def _blurred(picture: Picture) -> Picture:
-    return np.asarray(cv2.GaussianBlur(picture, (0, 0), MOVERS.blur_px * _zoom(picture)))
+    return np.asarray(cv2.GaussianBlur(picture, (0, 0), MOVERS.blur_px))
 
 
 def _outline(region: Instance, picture: Picture) -> float:
     """Returns the mean contrast of a picture along the inside of a region's outline."""
     kernel = np.ones((3, 3), np.uint8)
-    width_px = round(MOVERS.outline_px * _zoom(picture))
-    core = cv2.erode(region.mask.astype(np.uint8), kernel, iterations=width_px, borderValue=0)
+    core = cv2.erode(region.mask.astype(np.uint8), kernel, iterations=MOVERS.outline_px, borderValue=0)
     contrast = largest(cv2.morphologyEx(picture[region.place], cv2.MORPH_GRADIENT, kernel))
     return float(contrast[region.mask & (core == 0)].mean())
 
@@ -201,14 +187,12 @@ def _exposed_as(frame: Picture, background: Picture, within: Region) -> Picture:
 
 
 def _closed(mask: Bool[np.ndarray, "h w"]) -> Bool[np.ndarray, "h w"]:
-    side_px = _scaled(MOVERS.closing_px, mask)
-    kernel = np.ones((side_px, side_px), np.uint8)
+    kernel = np.ones((MOVERS.closing_px,) * 2, np.uint8)
     return np.asarray(cv2.morphologyEx(mask.view(np.uint8), cv2.MORPH_CLOSE, kernel) > 0)
 
 
 def _regions(is_moving: Bool[np.ndarray, "h w"], is_clear: Bool[np.ndarray, "h w"]) -> Iterator[Instance]:
-    min_area_px = MOVERS.min_area_px * _zoom(is_moving) ** 2
-    for region in component_instances(is_moving, min_area_px / is_moving.size, confidence=0.0):
+    for region in component_instances(is_moving, MOVERS.min_area_px / is_moving.size, confidence=0.0):
         clear_share = float(is_clear[region.place][region.mask].mean())
         if clear_share >= MOVERS.min_confidence:
             yield Instance(region.mask, region.left, region.top, clear_share)

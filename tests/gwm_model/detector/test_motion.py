@@ -94,6 +94,16 @@ def test_a_mover_around_one_label_confirms_it_and_adds_no_second_box(motion: Fra
     assert are_at([*correction.objects], [without_shadow, other])
 
 
+def test_a_tiny_mover_replaces_a_label_that_is_too_small() -> None:
+    droplet = Box(102, 16, 110, 24)
+
+    def film(time: int) -> np.ndarray:
+        return cv2.circle(street(time), (106, 20), 3, (250, 250, 0), -1) if time == 20 else street(time)
+
+    correction = corrected([found(Box(104, 18, 108, 22), 0.9)], motion_at(20, film), is_short_clip=False)
+    assert are_at([*correction.objects], [droplet, *walkers(20)])
+
+
 def test_movers_far_smaller_than_the_confirmed_objects_are_not_added() -> None:
     def film(time: int) -> np.ndarray:
         return cv2.circle(street(time), (20 + 2 * time, 20), 1, (255, 255, 0), -1)
@@ -110,15 +120,38 @@ def test_movers_far_smaller_than_the_confirmed_objects_are_not_added() -> None:
 
 
 @pytest.mark.parametrize("zoom", [4, 10])
-def test_a_larger_copy_of_a_video_has_no_more_movers(zoom: int) -> None:
+def test_a_larger_copy_of_a_video_gets_no_more_labels(zoom: int) -> None:
     def film(time: int) -> np.ndarray:
         frame = cv2.resize(street(time), None, fx=4, fy=4)
         frame[40, 20 + 9 * time] += 110  # a speck of one pixel
         return cv2.resize(frame, None, fx=zoom / 4, fy=zoom / 4)
 
     scene = StaticScene.of([NumberedFrame(film(time), time) for time in range(0, 15, 3)])
-    movers = [mover.instance for mover in scene.motion_in(film(20)).movers]
-    assert are_at(movers, [Box(*(zoom * edge for edge in box)) for box in walkers(20)])
+    truths = {time: [Box(*(zoom * edge for edge in box)) for box in walkers(time)] for time in (17, 20, 23)}
+    frames = [
+        corrected([found(truth[0], 0.9)], scene.motion_in(film(time)), is_short_clip=False)
+        for time, truth in truths.items()
+    ]
+    for frame, truth in zip(without_specks(frames), truths.values(), strict=True):
+        assert are_at([*frame.objects], truth)
+
+
+@pytest.mark.parametrize("size_px", [(360, 640), (1080, 1920)])
+def test_a_bird_of_a_few_pixels_is_added_in_a_frame_of_any_size(size_px: tuple[int, int]) -> None:
+    sky = np.full((*size_px, 3), 200, np.uint8)
+    sky[200:] = cv2.resize(street(0), (size_px[1], size_px[0] - 200))
+
+    def bird(time: int) -> Box:
+        return Box(20 + 12 * time, 50, 24 + 12 * time, 54)
+
+    def film(time: int) -> np.ndarray:
+        left, top, right, bottom = bird(time)
+        frame = sky.copy()
+        frame[top:bottom, left:right] = 175
+        return frame
+
+    scene = StaticScene.of([NumberedFrame(film(time), time) for time in range(0, 15, 3)])
+    assert are_at([*corrected([], scene.motion_in(film(20)), is_short_clip=False).added], [bird(20)])
 
 
 def camera_of(film: Filming, region: np.ndarray | None = None) -> StaticCamera:
