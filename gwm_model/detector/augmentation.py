@@ -2,7 +2,7 @@
 
 Pseudo-labels cannot tell touching objects apart, but in a composite the truth is known. There are two kinds.
 `composite` shows objects at all sizes, for labels from components, whose sizes mean little. `scaled_composite` shows
-them at about one size, for labels from SAM or from a user.
+them at about one size, and on request also close up, for labels from SAM or from a user.
 """
 
 from collections.abc import Sequence
@@ -52,6 +52,9 @@ class ViewSettings:
     """The largest factor by which it departs from its shape."""
     far_share: float = 0.15
     """This share of them is seen from further away, as the whole image is beside its tiles."""
+    near_share: float = 0.5
+    max_near_zoom: float = 3.5
+    """With close-ups, that share of them is enlarged by up to this factor."""
     aimed_share: float = 0.7
     """This share is cropped around an object."""
     pasted_share: float = 0.6
@@ -77,7 +80,7 @@ class PasteSettings:
     max_height_share: float = 0.95
     """The most of the image's height that it then covers."""
     max_enlargement: float = 5.0
-    """The most by which a cut-out is enlarged. In a scaled composite, the limit is that of frames."""
+    """The most by which a cut-out is enlarged. In a scaled composite without close-ups, it is that of frames."""
     close_up_share: float = 0.15
     """The share of objects that are pasted close up."""
     close_up_size: Range = (0.4, 1.5)
@@ -134,6 +137,8 @@ def scaled_composite(
     zoom: float,
     size_px: tuple[int, int],
     random: Generator,
+    *,
+    with_close_ups: bool = False,
 ) -> LabelledImage:
     """Makes an image that shows a part of a frame; most gain objects. Boxes stay whole where objects get covered.
 
@@ -144,10 +149,14 @@ def scaled_composite(
         zoom: the frame is seen at about this zoom.
         size_px: the height and width of the new image.
         random: decides all else.
+        with_close_ups: whether objects are also shown several times as large, or a head would divide those into parts.
     """
+    if with_close_ups and random.random() < VIEWS.near_share:
+        zoom *= VIEWS.max_near_zoom ** random.random()
     canvas = _aimed_crop(frame, aims, _crop_size(frame, zoom, size_px, random), size_px, random)
     if random.random() < VIEWS.pasted_share:
-        canvas = _paste_several(canvas, [canvas], cutouts, VIEWS.max_zoom, random)
+        max_scale = PASTING.max_enlargement if with_close_ups else VIEWS.max_zoom
+        canvas = _paste_several(canvas, [canvas], cutouts, max_scale, random)
     return _recoloured(canvas, random)
 
 

@@ -86,6 +86,17 @@ def training_scale(sizes: Sizes, max_zoom: float, inputs: InputSize) -> Scale:
     return Scale(tiles, round(typical_px * tile_zoom(tiles), 1), side_px)
 
 
+def needs_close_ups(scale: Scale) -> bool:
+    """Whether a head of videos must also learn far larger objects. With tiles, it finds those in the whole image."""
+    return scale.tiles == 1
+
+
+def with_room_for_close_ups(scale: Scale, inputs: InputSize) -> Scale:
+    """Returns a scale whose composites have the area of the whole input, if they show close-ups."""
+    side_px, _ = scaled_size((inputs.side_px, inputs.side_px), 1.0, inputs.multiple_px)
+    return scale._replace(side_px=side_px) if needs_close_ups(scale) else scale
+
+
 def composite_size(
     sizes: Sizes, tiles: int, max_size_px: tuple[float, float], inputs: InputSize
 ) -> tuple[int, int]:

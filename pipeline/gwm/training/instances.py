@@ -32,7 +32,7 @@ from gwm_model.cores import in_lists
 from gwm_model.detector.augmentation import composite, scaled_composite
 from gwm_model.detector.inference import detect_in_frame
 from gwm_model.detector.labels.image import LabelledImage, sizes_of
-from gwm_model.detector.scale import Scale, training_scale
+from gwm_model.detector.scale import Scale, needs_close_ups, training_scale, with_room_for_close_ups
 from gwm_model.detector.settings import Calibration, HeadSettings
 from gwm_model.detector.tiles import FeatureExtractor
 from gwm_model.detector.training import (
@@ -273,7 +273,8 @@ class InstanceTraining:
         if not is_sam_asked and len(sizes) < ROUNDS.min_sam_objects:
             return record
         max_zoom = ROUNDS.max_enlargement / float(np.median([frame.scale for frame in frames]))
-        scale = training_scale(sizes, max_zoom, self._loader.segmenter.inputs())
+        inputs = self._loader.segmenter.inputs()
+        scale = with_room_for_close_ups(training_scale(sizes, max_zoom, inputs), inputs)
         return replace(record, labels="sam2", scale=scale)
 
     def _usable_frame_sets(self) -> list[int]:
@@ -348,8 +349,15 @@ class InstanceTraining:
             return composite(labels.frames, labels.cutouts, random)
         frame = labels.frames[index % len(labels.frames)]
         size_px = scale.side_px, scale.side_px
+        zoom = tile_zoom(scale.tiles)
         pasted = scaled_composite(
-            frame, frame.used_boxes(), labels.cutouts, tile_zoom(scale.tiles), size_px, random
+            frame,
+            frame.used_boxes(),
+            labels.cutouts,
+            zoom,
+            size_px,
+            random,
+            with_close_ups=needs_close_ups(scale),
         )
         # SAM outlines only what is visible, so the boxes of covered and pasted objects follow that rule too.
         return LabelledImage.of_masks(pasted.image, pasted.objects)

@@ -7,6 +7,7 @@ from gwm_model.detector.augmentation import composite, scaled_composite
 from gwm_model.detector.labels.components import label_components
 from gwm_model.detector.labels.cutouts import cut_out
 from gwm_model.detector.labels.image import IGNORED, LabelledImage, places_of, visible_boxes
+from gwm_model.postprocessing.boxes import size
 from gwm_model.postprocessing.components import iou
 from tests.helpers.ellipses import COLOURS, scene
 
@@ -20,6 +21,22 @@ def test_the_boxes_of_scaled_composites_stay_around_their_objects() -> None:
         visible = visible_boxes(made.objects)
         for number in places_of(made.objects):
             assert ((visible[number - 1] - made.boxes[number - 1]) * [1, 1, -1, -1] > -6).all()
+
+
+def test_only_close_ups_show_an_object_several_times_as_large() -> None:
+    objects = scene((400, 300, 90, 50))
+    frame = LabelledImage.of_masks(COLOURS[objects], objects, scale=0.3)
+    usual_px = 0.3 * size(frame.boxes[0])
+
+    def largest_zoom(*, with_close_ups: bool) -> float:
+        randoms = map(np.random.default_rng, range(100))
+        made = (
+            scaled_composite(frame, frame.boxes, [], 1, (140, 140), random, with_close_ups=with_close_ups)
+            for random in randoms
+        )
+        return max(size(each.boxes[0]) for each in made) / usual_px
+
+    assert largest_zoom(with_close_ups=False) < 2 < 3 < largest_zoom(with_close_ups=True)
 
 
 def test_unused_numbers_have_empty_boxes_and_ignored_pixels_stay_ignored() -> None:

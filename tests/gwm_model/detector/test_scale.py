@@ -10,7 +10,9 @@ from gwm_model.detector.scale import (
     best_tiles,
     choose_tiles,
     default_tiles_for_all_sizes,
+    needs_close_ups,
     training_scale,
+    with_room_for_close_ups,
 )
 from gwm_model.detector.settings import Calibration
 from gwm_model.images import InputSize
@@ -30,6 +32,12 @@ def test_a_head_learns_at_the_tiles_that_enlarge_its_objects_best(
     with_specks = np.array([size_px] * 10 + [1] * 20, float)
     scale = training_scale(with_specks, max_zoom, INPUTS)
     assert (scale.tiles, scale.object_px, scale.side_px) == (tiles, object_px, 224)
+
+
+@pytest.mark.parametrize(("size_px", "has_close_ups", "side_px"), [(64, True, 336), (18, False, 224)])
+def test_a_head_without_tiles_learns_close_ups(size_px: float, has_close_ups: bool, side_px: int) -> None:
+    scale = with_room_for_close_ups(training_scale(np.array([size_px], float), 8, INPUTS), INPUTS)
+    assert (needs_close_ups(scale), scale.side_px) == (has_close_ups, side_px)
 
 
 def test_only_small_components_get_tiles_by_default() -> None:
