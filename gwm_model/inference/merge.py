@@ -30,10 +30,8 @@ BORDER_PX = 2
 """Width of the strips along the image's four edges in which regions are compared."""
 BORDER_SHARE = 0.3
 """An edge counts as fully covered if the mean probability in its strip is above this."""
-BORDER_WEIGHT = 2.0
+UPPER_BORDER_WEIGHT = 2.0
 """What the object's share of the upper border adds to a cut of patches. With 4, close-ups begin to lose their heads."""
-AREA_WEIGHT = 1.0
-"""What its area takes off. So a region gains if it is less than half as dense at the upper border as in the image."""
 NO_OBJECT_COST = 10.0
 """The cost of a side that is too small for an object. It exceeds any other, so such a side is the last choice."""
 TIE = 1e-9
@@ -108,9 +106,11 @@ def merge_by_patches(
     of the image. Without it, the image's own border takes its place, and its upper part, which objects touch least,
     counts more.
 
-    Two terms decide where the cut hardly does. A region's share of this image's upper border is a cost, since a spare
-    region may hold scenery that differs more from the rest than the object does. Its area is a gain, since in training
-    it moved unlike the background.
+    Two parts of a background may differ more than the object does, so three terms join the cut:
+
+    - The object's share of the usual border is a cost, since a model may divide the background into sky and ground.
+    - So is its share of this image's upper border, since a spare region may hold the houses of one video.
+    - The square of its area is a gain, which joins the parts of a close-up, and hardly counts for a small object.
     """
     shares = _patch_shares(masks, features)
     videos = _video_indices(video_ids)
@@ -118,17 +118,20 @@ def merge_by_patches(
     area = _video_means(shares.double().mean(2), videos)
     upper_border = _video_means(_upper_border_share(masks), videos)
     if usual_border is None:
-        border = _video_means(border_share(masks), videos) + upper_border
+        border = _video_means(border_share(masks), videos)
+        background = (border + upper_border).argmax(1)
     else:
         border = usual_border.to(area).expand_as(area)
+        background = border.argmax(1)
 
     # In each bipartition, the object is the side without the background's region.
     splits = bipartitions(masks.shape[1], masks.device)
-    background_side = splits.T[border.argmax(1)]
-    objects = (splits != background_side[:, :, None]).long()
+    objects = (splits != splits.T[background][:, :, None]).long()
 
-    region_costs = BORDER_WEIGHT * upper_border - AREA_WEIGHT * area
-    costs = normalized_cut(affinity, splits) + (objects * region_costs[:, None]).sum(2)
+    region_costs = border + UPPER_BORDER_WEIGHT * upper_border
+    border_costs = (objects * region_costs[:, None]).sum(2)
+    object_area = (objects * area[:, None]).sum(2)
+    costs = normalized_cut(affinity, splits) + border_costs - object_area**2
     costs = costs.clamp_max(NO_OBJECT_COST)
     has_tiny_side = _smaller_side_sums(area, splits) < OBJECT_AREA
     costs = torch.where(has_tiny_side, costs + NO_OBJECT_COST, costs)

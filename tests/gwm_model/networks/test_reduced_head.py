@@ -77,20 +77,36 @@ def test_scenery_in_a_spare_region_is_no_object_though_it_differs_most(
     assert merge_by_patches(masks, features, usual_border=usual_border).tolist() == [[1, 0, 0]]
 
 
-def close_up(*, coat_top: int) -> tuple[torch.Tensor, torch.Tensor]:
+@pytest.mark.parametrize("usual_border", [None, torch.tensor([0, 0.53, 0.47])])
+def test_the_ground_is_no_object_where_a_model_divides_the_background(
+    usual_border: torch.Tensor | None,
+) -> None:
+    regions = torch.full((20, 20), 1)
+    regions[10:] = 2  # the ground, which has none of the upper border
+    regions[8:14, 8:12] = 0
+    looks = torch.tensor([[1, 0, 0.3], [0, 1, 0], [0, 0, 1]])
+    masks, features = F.one_hot(regions).permute(2, 0, 1)[None].float(), looks[regions].permute(2, 0, 1)[None]
+    assert merge_by_patches(masks, features, usual_border=usual_border).tolist() == [[1, 0, 0]]
+
+
+def close_up(*, coat_top: int, contrast: float) -> tuple[torch.Tensor, torch.Tensor]:
     """A hat (region 0), and a coat (1) that fills the image from this row down, before a wall (2); 3 is empty."""
     regions = torch.full((20, 20), 2)
     regions[2:coat_top, 7:13] = 0
     regions[coat_top:] = 1
-    looks = torch.tensor([[0, 1, 0.6], [0, 1, -0.6], [1, 0, 0]])
+    looks = torch.tensor([[0, 1, contrast], [0, 1, -contrast], [1, 0, 0]])
     return F.one_hot(regions, 4).permute(2, 0, 1)[None].float(), looks[regions].permute(2, 0, 1)[None]
 
 
-@pytest.mark.parametrize(("coat_top", "usual_border"), [(9, None), (4, torch.tensor([0, 0.1, 0.9, 0]))])
+@pytest.mark.parametrize(
+    ("coat_top", "contrast", "usual_border"),
+    # Without the usual border, only its likeness to the hat tells a coat from the ground of the test above.
+    [(9, 0.3, None), (9, 0.6, torch.tensor([0, 0.1, 0.9, 0])), (4, 0.6, torch.tensor([0, 0.1, 0.9, 0]))],
+)
 def test_a_person_who_holds_most_of_the_border_keeps_hat_and_coat(
-    coat_top: int, usual_border: torch.Tensor | None
+    coat_top: int, contrast: float, usual_border: torch.Tensor | None
 ) -> None:
-    masks, features = close_up(coat_top=coat_top)
+    masks, features = close_up(coat_top=coat_top, contrast=contrast)
     assert merge_by_patches(masks, features, usual_border=usual_border)[0, :3].tolist() == [1, 1, 0]
 
 
