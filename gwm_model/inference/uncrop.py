@@ -50,14 +50,20 @@ def uncropped(output: NetworkOutput, content: Content) -> NetworkOutput:
     """Undoes the crop to `content`: pads the predicted maps to the whole image, with the bars as background."""
     if content == WHOLE:
         return output
-    other_regions = _uncropped_maps(output.regions[1:], content)
-    first_region = 1 - other_regions.sum(0, keepdim=True)
+    regions = _uncropped_maps(output.regions, content)
+    regions[_background_region(output)] += 1 - regions.sum(0)
     return replace(
         output,
-        regions=torch.cat([first_region, other_regions]),
+        regions=regions,
         probability=_uncropped_maps(output.probability[None], content)[0],
         features=None if output.features is None else _uncropped_maps(output.features, content),
     )
+
+
+def _background_region(output: NetworkOutput) -> int:
+    """Returns the region that holds most of what is not the object. With MaskFormer, any region may."""
+    background = 1 - F.interpolate(output.probability[None, None], output.regions.shape[1:])[0]
+    return int((output.regions * background).sum((1, 2)).argmax())
 
 
 def _uncropped_maps(maps: Float[Tensor, "C h w"], content: Content) -> Float[Tensor, "C H W"]:

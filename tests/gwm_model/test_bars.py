@@ -9,9 +9,11 @@ import pytest
 import torch
 
 from gwm_model import ObjectFinder, read_image
-from gwm_model.bars import WHOLE, find_content
+from gwm_model.bars import WHOLE, Content, find_content
 from gwm_model.config import RefineConfig
 from gwm_model.images import Image
+from gwm_model.inference.postprocess import NetworkOutput
+from gwm_model.inference.uncrop import uncropped
 from gwm_model.networks.segmenter import general_segmenter
 
 HEIGHT, WIDTH = 150, 200
@@ -143,3 +145,15 @@ def test_the_object_is_the_same_inside_bars(
     inside = torch.from_numpy(surround(image.permute(1, 2, 0).numpy())).permute(2, 0, 1)
     for found in (finder.find(inside).numpy(), finder.find_in_video(inside[None])[0].numpy()):
         assert (found & expected).sum() / (found | expected).sum() > 0.93
+
+
+@pytest.mark.parametrize("background", [0, 1, 2])
+def test_bars_join_the_region_of_the_background(background: int) -> None:
+    labels = torch.full((8, 12), background)
+    labels[2:6, 4:8] = (background + 1) % 3
+    regions = torch.nn.functional.one_hot(labels, 3).permute(2, 0, 1).float()
+    output = NetworkOutput(regions, None, 1 - regions[background])
+    whole = uncropped(output, Content(top=0.25, bottom=0.75))
+    expected = torch.nn.functional.pad(labels, (0, 0, 4, 4), value=background)
+    assert whole.regions.argmax(0).equal(expected)
+    torch.testing.assert_close(whole.regions.sum(0), torch.ones(16, 12))
