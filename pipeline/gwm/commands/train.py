@@ -34,6 +34,7 @@ from gwm.training.instances import NO_OBJECTS
 from gwm.training.job import TrainingPlan, begin_training, train_segmenter
 from gwm.training.log import divergence_warning
 from gwm.training.loop import published_state
+from gwm.training.reduction import divided_background_warning
 
 NOT_VALIDATED = (
     "The validation scores of the earlier model are left out: give validation=FOLDER again to score this one."
@@ -52,6 +53,8 @@ class TrainingResult:
     """Validation images with their masks, for the report."""
     found_no_objects: bool
     """Whether an instance head was to be trained, and the model has none."""
+    usual_border: Sequence[float] | None
+    """Each region's share of the training frames' border, if the model records it."""
 
 
 @marks_output
@@ -101,6 +104,7 @@ def _train_and_score(run: Run, training: TrainingPlan, images: ValidationImages 
         details={"instance_head": model.finds_instances, **registration, **scores, **workers, **bottleneck},
         samples=samples,
         found_no_objects=training.trains_instances and not model.finds_instances,
+        usual_border=model.segmenter().usual_border,
         seconds=time.monotonic() - start_s,
     )
 
@@ -129,6 +133,7 @@ def _store_and_score_again(
         details={"instance_head": model.finds_instances, **registration, **scores, **workers},
         samples=samples,
         found_no_objects=has_sought_objects and not model.finds_instances,
+        usual_border=model.segmenter().usual_border,
         seconds=0.0,
     )
 
@@ -171,6 +176,7 @@ def summarise(training: TrainingPlan, result: TrainingResult, warnings: Sequence
     instances = read_instance_record(job.output.url) if result.details.get("instance_head") else None
     new_warnings = [
         divergence_warning(state.history),
+        divided_background_warning(result.usual_border),
         no_gain_warning(comparison, result.details.get("validation")),
         instances.warning() if instances else "",
         *warnings,

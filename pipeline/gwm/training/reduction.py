@@ -1,6 +1,6 @@
 """Fits what a head with `reduced_channels` learns without gradients: its principal components, and its background."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import torch
 
@@ -16,6 +16,8 @@ from gwm_model.networks.reduced_head import feature_moments
 
 NUM_FRAMES = 64
 """Both are fitted to so many evenly spaced frames, whose whole features stay in memory until they are reduced."""
+MIN_BACKGROUND_SHARE = 0.7
+"""A model has divided its background if no region holds this share of the border. Good ones have 0.83 or more."""
 
 
 def fit_reduction(loader: BatchLoader, share: Share, tell: Callable[[Event], None]) -> None:
@@ -55,3 +57,13 @@ def fit_background(loader: BatchLoader) -> None:
             regions, _ = regions_of(segmenter, loader.batch(ids).to(loader.device))
             shares.append(border_share(regions))
     segmenter.usual_border = tuple(round(share, 4) for share in torch.cat(shares).mean(0).tolist())
+
+
+def divided_background_warning(usual_border: Sequence[float] | None) -> str:
+    """Returns a warning if training has spread the background over several regions; otherwise an empty string."""
+    if usual_border is None or max(usual_border) >= MIN_BACKGROUND_SHARE:
+        return ""
+    return (
+        "The model has divided the background among several regions, such as sky and ground, so its masks may be "
+        "worse than usual. Train into another output with another seed=, and compare the reports."
+    )

@@ -106,6 +106,18 @@ def test_the_model_knows_its_background_and_one_of_an_earlier_version_does_witho
         load_segmenter(tmp_path)
 
 
+@pytest.mark.parametrize(("usual_border", "warns"), [((0, 0, 0.53, 0.47), True), ((0, 0.1, 0.9, 0), False)])
+def test_a_model_that_has_divided_its_background_is_warned_of(
+    small_model: Path, rendered_flow: str, tmp_path: Path, usual_border: tuple[float, ...], warns: bool
+) -> None:
+    model = shutil.copytree(small_model, tmp_path / "model")
+    description = json.loads((model / CONFIG_FILE).read_text())
+    (model / CONFIG_FILE).write_text(json.dumps(description | {"usual_border": usual_border}))
+    run("train", rendered_flow, str(model), *SMALL)
+    summary = json.loads((model / "summary.json").read_text())
+    assert ("divided the background" in (summary.get("warning") or "")) == warns
+
+
 @pytest.mark.parametrize(
     ("num_videos", "num_frames", "expected"),
     [
