@@ -52,9 +52,10 @@ class ViewSettings:
     """The largest factor by which it departs from its shape."""
     far_share: float = 0.15
     """This share of them is seen from further away, as the whole image is beside its tiles."""
-    near_share: float = 0.5
+    near_share: float = 0.3
+    """With close-ups, this share of them is enlarged. With 0.5, the head loses small objects."""
     max_near_zoom: float = 3.5
-    """With close-ups, that share of them is enlarged by up to this factor."""
+    """The most by which they are then enlarged."""
     aimed_share: float = 0.7
     """This share is cropped around an object."""
     pasted_share: float = 0.6
