@@ -20,6 +20,20 @@ import numpy.typing as npt
 from gwm.resume.units import Outcome
 
 DATA = Path(os.environ.get("GWM_TEST_DATA", Path(__file__).parents[2] / "../shared/data"))
+"""The test data of .github/CONTRIBUTING.md, with these further paths:
+
+ECSSD/corpus/                 the other 940 photographs of ECSSD
+DAVIS2016-train/              videos/SEQUENCE.mp4 and Annotations/480p/SEQUENCE/00000.png of the 30 training sequences
+videos/blackswan.mp4          that sequence of DAVIS 2016 as a video
+domains/NAME/                 images/ and masks/ of camouflage, cells, defects, polyps and wounds
+footage/{tune,test,long}/     NAME.mp4, and NAME/00012.png as the mask of its frame 12; for the flies, flies.csv
+tracks/{tune,test}/           NAME.mp4, and its truth as MOTChallenge's NAME.txt
+unseen/NAME/                  videos/, stills/images/ and stills/masks/ of actors and fish; only stills of streets
+objects/NAME/                 images/ and COCO's boxes.json of highways, coco-people, reef and football
+fields/NAME/                  the same with videos/, and with the boxes also divided into examples.json and rest.json
+events/                       NAME.mp4, and NAME.csv with start_s and end_s
+fixed-cameras/                about 32 frames each of six videos of SBI2015 and UCSD, in the folders of DAVIS
+"""
 LONG = DATA / "footage/long"
 EARLIER = os.environ.get("GWM_EARLIER")
 """A checkout of another version, beside which whole commands are timed."""
