@@ -16,8 +16,8 @@ from gwm_model.networks.reduced_head import feature_moments
 
 NUM_FRAMES = 64
 """Both are fitted to so many evenly spaced frames, whose whole features stay in memory until they are reduced."""
-MIN_BACKGROUND_SHARE = 0.7
-"""A model has divided its background if no region holds this share of the border. Good ones have 0.83 or more."""
+MIN_BACKGROUND_SHARE = 0.85
+"""A model has divided its background if no region holds this share of the border. Close-ups leave it 0.87."""
 
 
 def fit_reduction(loader: BatchLoader, share: Share, tell: Callable[[Event], None]) -> None:
