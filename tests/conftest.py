@@ -26,7 +26,7 @@ import numpy as np
 import psutil
 import pytest
 
-from tests.helpers.groups import FIRST, SLOW_GROUPS, slow_groups_of
+from tests.helpers.groups import FIRST, SLOW_GROUPS, VARIANTS, slow_groups_of
 from tests.helpers.paths import PROJECT
 from tests.helpers.servers import (
     Bucket,
@@ -124,7 +124,7 @@ def pytest_xdist_auto_num_workers() -> int:
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` and pytest-xdist read the markers
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Gives each slow test its group, and keeps tests that share a server or a file in one process.
+    """Gives each slow test and variant its group, and keeps tests that share a server or a file in one process.
 
     Tests of the session's Ray, MLflow or learned model begin first, and then the long files: so all processes end at
     about the same time. Tests on a cluster are slow.
@@ -139,7 +139,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.xdist_group("cluster"))
         elif not item.get_closest_marker("xdist_group"):
             item.add_marker(pytest.mark.xdist_group(shared or file))
-        if item.get_closest_marker("slow") and not item.get_closest_marker("by_hand"):
+        if file.startswith(VARIANTS) and not item.get_closest_marker("smoke"):
+            item.add_marker("variant")
+        is_in_a_group = item.get_closest_marker("slow") or item.get_closest_marker("variant")
+        if is_in_a_group and not item.get_closest_marker("by_hand"):
             groups = {*slow_groups_of(file), *filter(item.get_closest_marker, SLOW_GROUPS)}
             if len(groups) != 1:
                 raise pytest.UsageError(

@@ -14,6 +14,6 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
-      - run: infra/scripts/test
+      - run: .ci/run
         env:
           PIP_NO_CACHE_DIR: "1" # the runner's disk has no room for a second copy of the packages

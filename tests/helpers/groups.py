@@ -1,4 +1,4 @@
-"""The groups of the slow tier, and the files that begin first. Paths are relative to tests/."""
+"""The groups of the slow tier, the variants, and the files that begin first. Paths are relative to tests/."""
 
 SLOW_GROUPS = {
     "kills": (
@@ -49,6 +49,7 @@ SLOW_GROUPS = {
     "recordings": ("gwm_model/extras/cameras/", "gwm_model/extras/tracks/", "pipeline/extras/recordings/"),
     "adapt": (
         "gwm_model/extras/adapt/",
+        "pipeline/end_to_end/test_classes.py",
         "pipeline/extras/adapt/",
         "pipeline/extras/demo/",
         "pipeline/extras/distill/",
@@ -70,6 +71,17 @@ SLOW_GROUPS = {
     ),
 }
 """How the paths of each group's files begin; the longest match counts."""
+
+VARIANTS = (
+    "gwm_model/detector/compact/",
+    "gwm_model/extras/",
+    "pipeline/end_to_end/test_classes.py",
+    "pipeline/end_to_end/test_learned_objects.py",
+    "pipeline/end_to_end/test_one_inference_path.py",
+    "pipeline/extras/",
+    "pipeline/masks/test_light_detector.py",
+)
+"""How the paths of the applications' files begin. Their tests are variants, but for those marked `smoke`."""
 
 FIRST = (
     "infra/test_architecture.py",

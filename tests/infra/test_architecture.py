@@ -134,6 +134,7 @@ def module_names(folder: str) -> list[str]:
     return sorted(name.removeprefix("pipeline.") for name in names)
 
 
+@pytest.mark.variant
 def test_gwm_model_needs_nothing_of_the_pipeline() -> None:
     blocked = {"ray", "mlflow", "pydantic", "fsspec", "s3fs", "pyarrow", "av", "rich", "typer", "gwm"}
     blocked |= {"pydensecrf"}  # an extra
@@ -141,6 +142,7 @@ def test_gwm_model_needs_nothing_of_the_pipeline() -> None:
     assert run_with_blocked(blocked, statements) == ""
 
 
+@pytest.mark.variant
 def test_stages_and_their_records_work_without_ray_and_mlflow() -> None:
     modules = [
         *module_names("flow"),
@@ -159,6 +161,7 @@ def test_a_blocked_import_is_noticed() -> None:
     assert "blocked: ray" in run_with_blocked({"ray"}, "import gwm.engine.ray_start")
 
 
+@pytest.mark.variant
 def test_commands_import_no_library_that_they_may_not_need() -> None:
     """Each takes seconds, in every worker: RAFT needs torchvision, backbones timm, numbered objects scipy.
 

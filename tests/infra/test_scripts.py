@@ -222,6 +222,8 @@ def test_the_core_and_each_slow_group_can_be_run_alone(checkout: Checkout) -> No
     extras = {str(path.relative_to(PROJECT)) for path in PROJECT.glob("tests/*/extras")}
     assert set(re.findall(r"--ignore (\S+)", call)) == extras
     assert call.endswith(" -x")
+    assert checkout.run("test", "variants", "-x").returncode == 0
+    assert checkout.calls("-m pytest")[0].endswith(" -m variant and not slow and not by_hand -x")
     for group in SLOW_GROUPS:
         assert checkout.run("test", group, "-x").returncode == 0
         assert checkout.calls("-m pytest")[0].endswith(f" -m {group} -x")
@@ -280,4 +282,5 @@ def test_every_dependency_has_a_tested_version_and_nothing_else_is_written_there
 def test_continuous_integration_runs_what_everyone_runs() -> None:
     for script in (".ci/run", "infra/scripts/demo", "infra/scripts/test", "infra/scripts/check"):
         assert os.access(PROJECT / script, os.X_OK)
-    assert "infra/scripts/test" in (PROJECT / ".ci" / "run").read_text()
+    commands = (PROJECT / ".ci" / "run").read_text().splitlines()
+    assert commands[-2:] == ["infra/scripts/test", "infra/scripts/test variants"]

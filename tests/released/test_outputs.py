@@ -354,6 +354,7 @@ def test_a_trained_model_gives_the_masks_that_it_gave(run: Run, dinov2_weights: 
     assert_similar_masks(before, rows_of(output))
 
 
+@pytest.mark.variant
 def test_a_recording_keeps_its_student_and_its_tracks(
     run: Run, dinov2_weights: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

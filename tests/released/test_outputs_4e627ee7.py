@@ -87,6 +87,7 @@ def stored(name: str) -> Any:
     return json.loads((FOLDER / name).read_text())
 
 
+@pytest.mark.variant
 def test_a_stopped_training_ends_as_that_commit_ended_it(
     run: Run, dinov2_weights: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -34,6 +34,7 @@ def test_a_layer_is_close_to_float32_whatever_the_scale_of_other_tokens() -> Non
         layer.weight.neg_()  # as training changes it
 
 
+@pytest.mark.variant
 def test_the_largest_products_do_not_overflow_without_vnni() -> None:
     """With weights of 8 bits they would, and the self-check notices that."""
     if not torch.cpu.get_capabilities().get("avx2"):
@@ -90,6 +91,7 @@ def test_masks_are_near_float32_and_depend_on_neither_batch_nor_threads(
     assert abs(single.probability - together[1].probability).max() < 1e-4
 
 
+@pytest.mark.variant
 def test_auto_adds_bfloat16_only_before_the_decoder(
     photo_model: str, test_data: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -15,6 +15,7 @@ from gwm.engine.resolve import resolve
 URL = "https://user:secret@127.0.0.1:9/net.pth?token=secret&x=1"
 
 
+@pytest.mark.variant
 def test_errors_and_shown_configurations_hold_no_secret(
     tmp_path: Path,
     s3: Any,

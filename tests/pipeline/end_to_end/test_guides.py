@@ -158,6 +158,7 @@ SLOW = {"cutouts.md", "serving.md"}
 @pytest.mark.parametrize(
     "page", [pytest.param(page, marks=[pytest.mark.slow] * (page in SLOW)) for page in sorted(OTHERS)]
 )
+@pytest.mark.variant
 def test_every_block_runs(page: str, material: Path, without_ray: None) -> None:
     run_blocks(page, {"8000": str(free_port())})
 

@@ -37,6 +37,7 @@ def results(root: str) -> list[bytes]:
     return sorted(storage.read_bytes(url) for url in storage.list_files(f"{root}/flow/shards"))
 
 
+@pytest.mark.variant
 def test_stages_on_a_server_that_fails_now_and_then_change_no_byte(
     s3_server: str, s3: Any, stages: Any, make_video: Callable[..., Path], use_server: Callable[..., None]
 ) -> None:

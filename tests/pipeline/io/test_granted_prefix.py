@@ -51,6 +51,7 @@ def test_a_listing_tells_what_a_server_refuses_to_describe(granting: Any, s3: An
                     ask(f"{s3.url}/{key}")
 
 
+@pytest.mark.variant
 def test_each_command_needs_only_the_prefixes_that_it_names(
     granting: Any, s3: Any, tmp_path: Path, without_ray: None
 ) -> None:

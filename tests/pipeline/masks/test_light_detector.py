@@ -99,19 +99,7 @@ def test_frames_get_the_objects_of_gwm_load_and_are_tracked_by_their_stored_appe
 
 
 @pytest.mark.usefixtures("without_ray")
-@pytest.mark.parametrize(
-    "covered_px",
-    [
-        0,
-        4,
-        pytest.param(
-            7,
-            marks=pytest.mark.xfail(
-                strict=True, reason="a confident object is dropped if another covers 40 % of it"
-            ),
-        ),
-    ],
-)
+@pytest.mark.parametrize("covered_px", [0, 4, 7])
 def test_a_cow_her_calf_and_a_dog_each_keep_a_track(
     covered_px: int,
     model: Path,

@@ -102,6 +102,7 @@ def assert_takes_every_request_form(model: Any, image: bytes, answer: Any) -> No
     assert requested(model, f"image\n{text}\n", "text/csv") == [answer]
 
 
+@pytest.mark.variant
 def test_mlflow_loads_the_model_and_it_segments(
     registry: Registry, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

@@ -145,6 +145,7 @@ def files_in(folder: Path) -> dict[str, bytes]:
     return {str(file.relative_to(folder)): file.read_bytes() for file in folder.rglob("*") if file.is_file()}
 
 
+@pytest.mark.smoke
 def test_a_model_learns_from_a_video_and_stays_as_it_is_then(config: AdaptConfig, without_ray: None) -> None:
     summary = adapt(config)
     unexplained = summary["measured"]["unexplained_flow"]

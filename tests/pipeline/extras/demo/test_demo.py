@@ -129,6 +129,7 @@ def small_demo(no_weights: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     return tmp_path
 
 
+@pytest.mark.smoke
 def test_demo_ends_in_a_report_and_a_rerun_does_nothing_again(
     small_demo: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

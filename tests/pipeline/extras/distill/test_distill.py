@@ -90,6 +90,7 @@ def folder(dinov2_weights: str, tmp_path_factory: pytest.TempPathFactory) -> Pat
     return folder
 
 
+@pytest.mark.smoke
 def test_three_labelled_images_lead_to_the_true_boxes_and_counts_of_each_class(
     folder: Path, tmp_path: Path
 ) -> None:

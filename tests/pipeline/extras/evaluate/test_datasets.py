@@ -72,6 +72,7 @@ def assert_perfect(masks: str, data: Path) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.smoke
 def test_each_layout_gives_the_same_scores(layout: str, masks: str, tmp_path: Path) -> None:
     data = write(tmp_path / "set", LAYOUTS[layout])
     splits = {

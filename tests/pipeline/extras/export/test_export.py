@@ -93,6 +93,7 @@ def test_evaluation_reads_exported_pngs_as_predictions(masks: Masks, tmp_path: P
             assert np.array_equal(mask, decoded(row))
 
 
+@pytest.mark.smoke
 def test_pycocotools_reads_the_same_masks(masks: Masks, tmp_path: Path) -> None:
     for name, values in (("one", {}), ("two", {}), ("named", {"images": masks.images})):
         summary = exported("coco", tmp_path / name, masks=masks.url, **values)

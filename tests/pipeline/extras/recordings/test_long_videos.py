@@ -297,6 +297,7 @@ def test_videos_with_one_base_name_have_their_own_checks():
     assert "(yard/1.mp4)" in found["warning"]
 
 
+@pytest.mark.smoke
 def test_tables_say_when_and_where(monkeypatch):
     monkeypatch.setattr(postprocess, "quality_of", lambda _: 0.6)
     record("videos/=1+1.mp4", creation_time="2024-05-17T14:03:00Z")

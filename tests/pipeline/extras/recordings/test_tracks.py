@@ -148,6 +148,7 @@ def test_a_sequence_of_motchallenge_keeps_its_name(images):
     }
 
 
+@pytest.mark.smoke
 def test_mot_files_have_hidden_objects_and_are_scored():
     hide_and_seek()
     assert segment(OBJECTS) == DONE

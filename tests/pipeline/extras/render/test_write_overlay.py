@@ -42,6 +42,7 @@ def decoded(url):
     return [frame.time for frame in frames], np.stack([frame.to_ndarray(format="rgb24") for frame in frames])
 
 
+@pytest.mark.smoke
 def test_a_film_has_the_videos_frames_at_their_times_each_with_its_mask(segment_stages, draw, make_video):
     path = make_video("a b/clip.mov", num_frames=len(TIMES_MS), times_ms=TIMES_MS, height_px=96, width_px=128)
     config = segment_stages.config()

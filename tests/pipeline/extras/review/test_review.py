@@ -26,6 +26,7 @@ from tests.helpers.spotted import spotted
 NAME = "<img src=x onerror=document.title='x'>.jpg"
 
 
+@pytest.mark.smoke
 def test_only_the_page_itself_writes_examples(spotted_masks: Path, tmp_path: Path) -> None:
     session = open_session(ReviewConfig(masks=str(spotted_masks), examples=str(tmp_path / "examples")))
     session.get_ready = lambda: None  # nothing is learned here

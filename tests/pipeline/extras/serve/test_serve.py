@@ -43,6 +43,7 @@ def talk(find: gwm.Finder, talk_to: Callable[[Client], Awaitable[None]], **limit
     asyncio.run(run())
 
 
+@pytest.mark.smoke
 def test_an_image_is_answered_with_a_mask_a_cutout_or_json(find: gwm.Finder, photograph: bytes) -> None:
     found = find(photograph)
 
