@@ -65,5 +65,5 @@ def divided_background_warning(usual_border: Sequence[float] | None) -> str:
         return ""
     return (
         "The model has divided the background among several regions, such as sky and ground, so its masks may be "
-        "worse than usual. Train into another output with another seed=, and compare the reports."
+        "worse than usual. Train into another output with another seed= of gwm train."
     )
