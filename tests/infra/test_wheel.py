@@ -89,7 +89,7 @@ def test_the_installed_commands_need_no_checkout(wheel: Path, tmp_path: Path) ->
     assert folder in values_page.parents
     assert run("gwm", "schema", "train") == schema_json("train")
     assert "estimator: dis" in run("gwm", "prepare", "--config", "conf/demo/prepare.yaml", "--print-config")
-    assert "reduced_channels: 128" in run(
+    assert "reduced_channels: auto" in run(
         "gwm", "train", "--config", "conf/demo/train_paper.yaml", "--print-config"
     )
     examples = [

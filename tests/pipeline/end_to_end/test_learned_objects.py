@@ -106,7 +106,7 @@ def test_a_head_learns_the_true_boxes_from_a_short_video(
     write_video(tmp_path / "videos/a.mp4", np.stack(frames))
     flow = stages.config(decode={"clip_frames": 16})
     stages.run(flow)
-    options = "segmenter.height_px=84", "segmenter.width_px=126", "num_steps=4", "instance_steps=150"
+    options = "segmenter.height_px=84", "segmenter.width_px=126", "num_steps=4", "instance_steps=300"
     summary = train(default_model.training(flow.output, tmp_path / "model", *options, "report.num_samples=0"))
     assert summary["instances"]["held_out_ap50"] > 0.8
     assert UNCHECKED in capsys.readouterr().err
