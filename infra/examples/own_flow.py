@@ -2,7 +2,7 @@
 
 import torch
 from torch.nn.functional import pad
-from torchvision.models.optical_flow import raft_small
+from torchvision.models.optical_flow import raft_small  # type: ignore[import-untyped, unused-ignore]
 
 
 class Raft(torch.nn.Module):

@@ -44,7 +44,7 @@ def test_each_row_gets_its_mask_or_its_error_and_keeps_its_columns(
 def test_the_example_of_the_guide_runs_on_ray(
     ray_local: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (example,) = (block for block in BLOCKS if block.need == "Ray")
+    (example,) = (block for block in BLOCKS if block.need == "Ray" and "gwm.AddMasks" in block.text)
     (tmp_path / "model").symlink_to(MODEL)
     (tmp_path / "photo.jpg").symlink_to(DUCK)
     monkeypatch.chdir(tmp_path)
