@@ -26,13 +26,16 @@ def check_kind(command: str, output: str) -> None:
     """Raises GwmError if a folder is an output of another kind than the command writes. It writes nothing."""
     if not storage.is_folder(output):
         return
-    has_export = storage.exists(storage.join(output, EXPORT_LIST))
-    if has_export and command == "export":  # earlier versions also exported into other outputs
+    if command == "export" and _has_export(output):  # earlier versions also exported into other outputs
         return
-    kind = _recorded_kind(output) or _kind_by_command(output) or ("export" if has_export else None)
+    kind = _recorded_kind(output) or _kind_by_command(output) or ("export" if _has_export(output) else None)
     if kind not in (None, KINDS[command]):
         content = IN_WORDS.get(str(kind), f"a {kind} dataset")
         raise GwmError(f"{without_secrets(output)} holds {content} already: choose another output.")
+
+
+def _has_export(output: str) -> bool:
+    return storage.exists(storage.join(output, EXPORT_LIST))
 
 
 def _recorded_kind(output: str) -> str | None:

@@ -270,5 +270,6 @@ def test_a_rerun_over_a_thousand_finished_videos_needs_few_requests(
         environment = os.environ | {"AWS_ENDPOINT_URL": proxy.endpoint}
         done = subprocess.run(command, check=True, capture_output=True, text=True, env=environment)
     assert json.loads(done.stdout.splitlines()[-1])["units"] == {"done": 0, "skipped": 1000, "quarantined": 0}
-    # No request is made per video. About 20 check that no file of the user would be replaced.
-    assert proxy.requests <= 70, proxy.requests
+    # No request is made per video. About 20 check that no file of the user would be replaced, and the job's
+    # mark takes about 15, and one more every ten seconds.
+    assert proxy.requests <= 100, proxy.requests
