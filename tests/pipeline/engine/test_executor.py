@@ -315,8 +315,9 @@ def test_units_share_tasks_once_the_network_has_had_room_for_them(
     monkeypatch.setattr(Pool, "task_bytes", lambda _: task_bytes)
     pool = StagePlacement(num_cpus=0.25, num_actors=1)
     stages: Any = [(PlansMany(), cpus(0.25)), (NotesTask(), cpus(0.5)), (NotesTaskInPool(), pool)]
-    done = sorted(run_on_ray(stages, iter(range(8)), {}))
-    assert [number for number, _, _ in done] == [*range(40)]
+    num_inputs = 32  # so many that the last page is admitted long after the first results
+    done = sorted(run_on_ray(stages, iter(range(num_inputs)), {}))
+    assert [number for number, _, _ in done] == [*range(5 * num_inputs)]
     units_by_task = Counter(task for _, task, _ in done)
     assert (units_by_task[done[0][1]], max(units_by_task.values())) == (1, most)
 
