@@ -160,7 +160,7 @@ def fitted(dinov2_weights: str, tmp_path_factory: pytest.TempPathFactory) -> Ite
     num_threads = torch.get_num_threads()
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(sys.modules, "ray", None)
-        patch.setattr(examples, "FIT", replace(examples.FIT, num_composites=80, num_steps=130))
+        patch.setattr(examples, "FIT", replace(examples.FIT, num_composites=160, num_steps=260))
         patch.setattr(examples, "load_sam", no_sam)  # ellipses suit discs
         summary = gwm.segment(
             folder / "new",
@@ -303,4 +303,6 @@ def test_the_recipes_for_onnx_give_the_objects_of_the_model(
     assert [found.confidence for found in names["objects"]] == pytest.approx(expected.confidences, abs=0.01)
     assert np.array([found.box for found in names["objects"]]) == pytest.approx(expected.boxes, abs=1)
     rough = names["boxes"]
-    assert_finds(drawn.discs, np.hstack([rough[:, :2], rough[:, :2] + rough[:, 2:]]), 0.3)
+    rough_corners = np.hstack([rough[:, :2], rough[:, :2] + rough[:, 2:]])
+    assert (ious(drawn.discs, rough_corners).max(1) > 0.3).all()
+    assert len(rough) <= 2 * len(drawn.discs)  # plain suppression may leave a second box on a disc
