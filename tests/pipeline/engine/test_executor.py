@@ -296,8 +296,10 @@ def cpus(count: float) -> TaskPlacement:
 
 
 class PlansMany(Stage[int, tuple[int]]):
+    NUM_UNITS = feed.MOST_TOGETHER + 1
+
     def work(self, unit: int) -> Iterator[tuple[int]]:
-        yield from ((5 * unit + number,) for number in range(5))
+        yield from ((self.NUM_UNITS * unit + number,) for number in range(self.NUM_UNITS))
 
 
 @pytest.mark.slow
@@ -315,9 +317,9 @@ def test_units_share_tasks_once_the_network_has_had_room_for_them(
     monkeypatch.setattr(Pool, "task_bytes", lambda _: task_bytes)
     pool = StagePlacement(num_cpus=0.25, num_actors=1)
     stages: Any = [(PlansMany(), cpus(0.25)), (NotesTask(), cpus(0.5)), (NotesTaskInPool(), pool)]
-    num_inputs = 32  # so many that the last page is admitted long after the first results
+    num_inputs = 16  # so many that the last one is admitted long after the first results
     done = sorted(run_on_ray(stages, iter(range(num_inputs)), {}))
-    assert [number for number, _, _ in done] == [*range(5 * num_inputs)]
+    assert [number for number, _, _ in done] == [*range(PlansMany.NUM_UNITS * num_inputs)]
     units_by_task = Counter(task for _, task, _ in done)
     assert (units_by_task[done[0][1]], max(units_by_task.values())) == (1, most)
 
