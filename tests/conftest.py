@@ -26,7 +26,7 @@ import numpy as np
 import psutil
 import pytest
 
-from tests.helpers.groups import FIRST, SLOW_GROUPS, VARIANTS, slow_groups_of
+from tests.helpers.groups import FIRST, SLOW_GROUPS, holds_variants, slow_groups_of
 from tests.helpers.paths import PROJECT
 from tests.helpers.servers import (
     Bucket,
@@ -139,7 +139,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.xdist_group("cluster"))
         elif not item.get_closest_marker("xdist_group"):
             item.add_marker(pytest.mark.xdist_group(shared or file))
-        if file.startswith(VARIANTS) and not item.get_closest_marker("smoke"):
+        if holds_variants(file) and not item.get_closest_marker("smoke"):
             item.add_marker("variant")
         is_in_a_group = item.get_closest_marker("slow") or item.get_closest_marker("variant")
         if is_in_a_group and not item.get_closest_marker("by_hand"):

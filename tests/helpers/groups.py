@@ -73,7 +73,6 @@ SLOW_GROUPS = {
 """How the paths of each group's files begin; the longest match counts."""
 
 VARIANTS = (
-    "gwm_model/detector/compact/",
     "gwm_model/extras/",
     "pipeline/end_to_end/test_classes.py",
     "pipeline/end_to_end/test_learned_objects.py",
@@ -82,6 +81,21 @@ VARIANTS = (
     "pipeline/masks/test_light_detector.py",
 )
 """How the paths of the applications' files begin. Their tests are variants, but for those marked `smoke`."""
+
+PROVE_SHARED_CODE = (
+    "gwm_model/extras/cameras/test_views.py",
+    "pipeline/extras/adapt/test_examples.py",
+    "pipeline/extras/distill/test_distill.py",
+    "pipeline/extras/distill/test_familiarity.py",
+    "pipeline/extras/distill/test_without_teacher.py",
+    "pipeline/extras/evaluate/test_class_scores.py",
+    "pipeline/extras/evaluate/test_datasets.py",
+    "pipeline/extras/recordings/test_long_videos.py",
+    "pipeline/extras/recordings/test_one_clock.py",
+    "pipeline/extras/recordings/test_time_of_day.py",
+    "pipeline/extras/render/test_originals.py",
+)
+"""The applications' files that hold no variants: they are quick, and alone reach some code outside extras/."""
 
 FIRST = (
     "infra/test_architecture.py",
@@ -93,6 +107,11 @@ FIRST = (
     "released/",
 )
 """How the paths of the files that take longest begin."""
+
+
+def holds_variants(file: str) -> bool:
+    """Whether a file's tests are variants unless they are marked `smoke`."""
+    return file.startswith(VARIANTS) and file not in PROVE_SHARED_CODE
 
 
 def slow_groups_of(file: str) -> list[str]:

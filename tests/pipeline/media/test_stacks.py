@@ -247,6 +247,7 @@ def test_tiffs_that_cannot_be_computed_again_keep_their_results(guessed_output, 
     assert "hyperstack.tif" in {outcome.source for outcome in segment_stages.run(guessed_output)}
 
 
+@pytest.mark.variant
 def test_new_inputs_of_an_older_output_cost_one_write_together(guessed_output, segment_stages, tmp_path):
     segment_stages.run(guessed_output)
     checked = tmp_path / "masks" / "ledger" / "checked-tiffs"
@@ -257,6 +258,7 @@ def test_new_inputs_of_an_older_output_cost_one_write_together(guessed_output, s
     assert len({*checked.iterdir()} - before) == 1
 
 
+@pytest.mark.variant
 def test_an_interrupted_rerun_keeps_the_tiffs_that_it_has_done_again(guessed_output, segment_stages):
     job = segment_stages.job(guessed_output)
     inputs = JobInputs(job.config)
@@ -283,6 +285,7 @@ def test_earlier_masks_with_guessed_axes_are_done_again_once(guessed_output, seg
     assert {outcome.source for outcome in segment_stages.plan(guessed_output)} == {""}
 
 
+@pytest.mark.variant
 def test_an_export_leaves_out_older_stacks_until_a_rerun(guessed_output, segment_stages, tmp_path, capsys):
     places = {"masks": guessed_output.output, "images": guessed_output.images}
     export(ExportConfig(**places, output=str(tmp_path / "images"), format="images"))

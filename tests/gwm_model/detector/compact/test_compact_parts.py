@@ -255,6 +255,7 @@ def test_windows_and_fused_layers_change_no_output(
         assert np.allclose(finder.raw_objects([image])[0].levels[0][2:], whole[2:], atol=1e-3, rtol=1e-4)
 
 
+@pytest.mark.variant
 def test_on_a_gpu_images_of_similar_shapes_share_a_batch(detector: CompactDetector) -> None:
     batch_sizes: list[int] = []
     with pretended_gpu() as waits:
@@ -267,6 +268,7 @@ def test_on_a_gpu_images_of_similar_shapes_share_a_batch(detector: CompactDetect
     assert waits.total() <= 5
 
 
+@pytest.mark.variant
 def test_by_default_a_gpu_computes_the_maps_of_a_cpu(detector: CompactDetector) -> None:
     image = np.random.default_rng(0).integers(0, 255, (64, 64, 3), np.uint8)
     (expected,) = CompactPredictor.of(detector).raw_objects([image])
@@ -275,6 +277,7 @@ def test_by_default_a_gpu_computes_the_maps_of_a_cpu(detector: CompactDetector) 
     assert output.levels[0] == pytest.approx(expected.levels[0], abs=1e-4)
 
 
+@pytest.mark.variant
 def test_several_gpus_get_torchs_own_batch_normalisation(detector: CompactDetector) -> None:
     names = [*detector.network.state_dict()]
     with pretended_gpu():
