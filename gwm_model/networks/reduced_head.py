@@ -77,10 +77,25 @@ class ReducedMaskFormerHead(nn.Module):
 
     def __init__(self, channels: list[int], *, reduced: int, hidden: int, num_masks: int, num_layers: int):
         super().__init__()
+        self.hidden = hidden
         self.reduction = FeatureReduction(sum(channels), reduced)
         self.patches = nn.Sequential(nn.Dropout2d(FEATURE_DROPOUT), nn.Conv2d(reduced, hidden, 1), nn.ReLU())
         self.pixel_decoder = _subpixel_convolution(hidden, EMBEDDING_CHANNELS)
         self.query_decoder = QueryDecoder(hidden, EMBEDDING_CHANNELS, num_masks, num_layers)
+
+    def draw_weights(self, seed: int) -> None:
+        """Replaces the trained weights in place by new random ones. The reduction stays as it was fitted."""
+        num_inputs, reduced = self.reduction.axes.shape
+        with torch.random.fork_rng([]):
+            torch.default_generator.manual_seed(seed)
+            fresh = ReducedMaskFormerHead(
+                [num_inputs],
+                reduced=reduced,
+                hidden=self.hidden,
+                num_masks=len(self.query_decoder.queries),
+                num_layers=len(self.query_decoder.layers),
+            )
+        self.load_state_dict(dict(fresh.named_parameters()), strict=False)
 
     def forward(self, features: list[Tensor], images: object = None) -> Float[Tensor, "B K h w"]:  # noqa: ARG002
         """Returns mask logits at twice the resolution of the shallowest map."""

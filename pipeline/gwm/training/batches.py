@@ -2,8 +2,9 @@
 
 import math
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence, Set
+from collections.abc import Generator, Iterator, Mapping, Sequence, Set
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import dataclass, replace
 from itertools import islice
 from types import MappingProxyType
@@ -128,7 +129,7 @@ class BatchLoader:
             sizes.append(self.segmenter.inputs().for_image(height_px, width_px))
         return sorted(sizes)[len(sizes) // 2]
 
-    def batches(self, batch_size: int, first_step: int, share: Share) -> Iterator[TrainBatch]:
+    def batches(self, batch_size: int, first_step: int, share: Share) -> Generator[TrainBatch]:
         """Yields batches endlessly from `first_step`; rank r of w takes frames r, r + w, ... of each global batch."""
         readers = ThreadPoolExecutor(num_readers(), thread_name_prefix="reader")
         try:
@@ -136,13 +137,14 @@ class BatchLoader:
             reads = ((ids, self.begin_reading(share.part(ids), readers)) for ids in batch_ids)
             num_batches_ahead = math.ceil(num_readers() * share.world_size / batch_size)
             numbered_reads = enumerate(drawn_ahead(reads, num_batches_ahead), first_step)
-            batches: Iterator[TrainBatch] = (
+            batches: Generator[TrainBatch] = (
                 self.batch(ids, step, share, frames) for step, (ids, frames) in numbered_reads
             )
             if self.device.type != "cpu":
                 batches = made_ahead(batches)
-            for batch in batches:
-                yield batch.to(self.device)
+            with closing(batches):  # the thread of `made_ahead` must end before its reads are cancelled
+                for batch in batches:
+                    yield batch.to(self.device)
         finally:
             readers.shutdown(wait=False, cancel_futures=True)
             self._reading.clear()
@@ -429,7 +431,7 @@ def drawn_ahead(items: Iterator[T], num_ahead: int) -> Iterator[T]:
         yield waiting.popleft()
 
 
-def made_ahead(batches: Iterator[TrainBatch]) -> Iterator[TrainBatch]:
+def made_ahead(batches: Iterator[TrainBatch]) -> Generator[TrainBatch]:
     """Yields the batches of an endless iterator, while a thread prepares the next one."""
     with ThreadPoolExecutor(1, thread_name_prefix="next-batch") as pool:
         upcoming = pool.submit(next, batches)

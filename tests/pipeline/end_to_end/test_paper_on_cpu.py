@@ -6,6 +6,7 @@ import re
 import shutil
 from dataclasses import astuple
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -18,14 +19,16 @@ from gwm.config import TrainConfig
 from gwm.extras.demo.scenes import render_scene, write_davis_layout
 from gwm.formats.flow_reader import open_flow_dataset
 from gwm.tracking.mlflow_logger import MlflowLogger
+from gwm.training import starts
 from gwm.training.batches import BatchLoader
+from gwm.training.loop import Rank
 from gwm.training.recipe import with_recipe
 from gwm_model import load_object_finder, recipe
 from gwm_model.config import CONFIG_FILE, WEIGHTS_FILE
 from gwm_model.download import PAPER_BACKBONES
 from gwm_model.learning.training import SegmenterLoss, TrainBatch, make_optimizer, train_step
 from gwm_model.networks.dinov2 import DinoV2
-from gwm_model.networks.segmenter import build_segmenter, load_segmenter
+from gwm_model.networks.segmenter import Segmenter, build_segmenter, load_segmenter
 from gwm_model.recipe import recipe_for
 from tests.helpers.paths import PROJECT
 
@@ -116,6 +119,48 @@ def test_a_model_that_has_divided_its_background_is_warned_of(
     run("train", rendered_flow, str(model), *SMALL)
     summary = json.loads((model / "summary.json").read_text())
     assert ("divided the background" in (summary.get("warning") or "")) == warns
+
+
+@pytest.fixture
+def short_trials(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Three starts of four steps fit into a training of SMALL."""
+    monkeypatch.setattr(starts, "TRIAL_STEPS", 4)
+    monkeypatch.setattr(starts, "MAX_STARTS", 3)
+
+
+@pytest.mark.usefixtures("short_trials")
+def test_the_trial_of_a_good_first_start_changes_nothing(
+    small_model: Path, rendered_flow: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    measure_border = Mock(return_value=(0.0, 0.0, 0.02, 0.98))
+    monkeypatch.setattr(starts, "measure_border", measure_border)
+    run("train", rendered_flow, str(tmp_path), *SMALL)
+    assert measure_border.call_count == 1
+    assert (tmp_path / WEIGHTS_FILE).read_bytes() == (small_model / WEIGHTS_FILE).read_bytes()
+
+
+@pytest.mark.usefixtures("short_trials", "dinov2_weights")
+@pytest.mark.parametrize("background_shares", [(0.6, 0.96), (0.6, 0.9, 0.7)])
+def test_a_training_repeats_the_trial_that_divided_the_background_least(
+    rendered_flow: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, background_shares: tuple[float, ...]
+) -> None:
+    tried: list[torch.Tensor] = []
+    trained: list[torch.Tensor] = []
+
+    def weights(segmenter: Segmenter) -> torch.Tensor:
+        return torch.cat([parameter.detach().flatten() for parameter in segmenter.head.parameters()])
+
+    def measure_border(loader: BatchLoader, _: object) -> tuple[float, ...]:
+        background_share = background_shares[len(tried)]
+        tried.append(weights(loader.segmenter))
+        return background_share, 1 - background_share, 0, 0
+
+    monkeypatch.setattr(starts, "measure_border", measure_border)
+    monkeypatch.setattr(Rank, "after_step", lambda rank: trained.append(weights(rank.segmenter)))
+    run("train", rendered_flow, str(tmp_path), *SMALL, "num_steps=12")
+    after_as_many_steps = trained[starts.TRIAL_STEPS - 1]
+    assert len(tried) == len(background_shares)
+    assert [number for number, each in enumerate(tried) if torch.equal(each, after_as_many_steps)] == [1]
 
 
 @pytest.mark.parametrize(
