@@ -86,10 +86,24 @@ def check_loopback(pid: int) -> None:
         pytest.fail(f"A server of the tests listens beyond loopback: {ports}")
 
 
+def ports_of(worker: int, num_workers: int) -> Iterator[int]:
+    """The ports that one of pytest's workers may use, each once and in random order. No two workers share one."""
+    ports = list(range(12000, 22000)[worker::num_workers])
+    random.SystemRandom().shuffle(ports)
+    return iter(ports)
+
+
+UNUSED_PORTS = ports_of(
+    int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")),
+    int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")),
+)
+"""A port seems free until its server has started, so none may be given out twice."""
+
+
 def free_port() -> int:
     """A port that is free together with the one 10000 above it, where SeaweedFS puts a server's gRPC."""
     while True:
-        port = random.SystemRandom().randrange(12000, 22000)
+        port = next(UNUSED_PORTS)
         try:
             for number in (port, port + 10000):
                 with socket.socket() as probe:

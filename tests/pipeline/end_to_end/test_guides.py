@@ -12,7 +12,6 @@ import runpy
 import shlex
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping
@@ -33,6 +32,7 @@ from tests.helpers import tour
 from tests.helpers.few_workers import WORDS
 from tests.helpers.guide_blocks import BLOCKS, EXAMPLES, NEED, PAGES, RUNS
 from tests.helpers.paths import PROJECT
+from tests.helpers.servers import free_port
 
 NEEDS = {
     "AWS",
@@ -144,11 +144,6 @@ def material(made: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pat
     monkeypatch.setenv("PATH", os.pathsep.join(map(str, programs)))
     monkeypatch.chdir(tmp_path)
     return tmp_path
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return int(probe.getsockname()[1])
 
 
 OTHERS = {block.page for block in BLOCKS if block.runs} - {"buckets.md", "export.md", "mlflow.md"}

@@ -4,7 +4,6 @@ import asyncio
 import os
 import shlex
 import shutil
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -21,6 +20,7 @@ import gwm
 from gwm.cli.main import main
 from gwm.extras.render.cutouts import encode_cutout
 from gwm.extras.review.review import ReviewConfig, make_app, open_session
+from tests.helpers.servers import free_port
 from tests.helpers.spotted import spotted
 
 NAME = "<img src=x onerror=document.title='x'>.jpg"
@@ -91,11 +91,6 @@ def test_an_example_of_the_user_is_copied_aside_before_the_page_removes_it(
     session.forget(next(iter(session.examples)))
     assert not (folder / "0.png").exists()
     assert [copy.read_bytes() for copy in (folder / ".gwm_replaced").iterdir()] == [mine]
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return int(probe.getsockname()[1])
 
 
 @contextmanager
