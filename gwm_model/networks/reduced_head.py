@@ -84,7 +84,7 @@ class ReducedMaskFormerHead(nn.Module):
         self.query_decoder = QueryDecoder(hidden, EMBEDDING_CHANNELS, num_masks, num_layers)
 
     def draw_weights(self, seed: int) -> None:
-        """Replaces the trained weights in place by new random ones. The reduction stays as it was fitted."""
+        """Replaces the trainable weights in place with new random ones. The reduction stays as it was fitted."""
         num_inputs, reduced = self.reduction.axes.shape
         with torch.random.fork_rng([]):
             torch.default_generator.manual_seed(seed)

@@ -80,7 +80,7 @@ VARIANTS = (
     "pipeline/extras/",
     "pipeline/masks/test_light_detector.py",
 )
-"""How the paths of the applications' files begin. Their tests are variants, but for those marked `smoke`."""
+"""How the paths of the applications' files begin. `holds_variants` has the exceptions."""
 
 PROVE_SHARED_CODE = (
     "gwm_model/extras/cameras/test_views.py",

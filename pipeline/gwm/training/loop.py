@@ -95,7 +95,7 @@ class TrainJob(WorkerJob):
 def train_worker(job: TrainJob, ranks: Ranks) -> None:
     """Trains from the newest intact checkpoint to `num_steps`; rank 0 then writes the segmenter to `output`.
 
-    It fits the reduction of features, the start and the gate, and then trains the segmenter and any instance head.
+    It fits the reduction of features, chooses a start, fits the gate, and trains the segmenter and any instance head.
     The run also ends, on all ranks at once, when too many batches were bad; the last event's state says so.
     Ctrl-C and SIGTERM set `must_stop`, which ends it after the current step, with a checkpoint.
     """
@@ -168,7 +168,7 @@ class Rank(StepLoop):
         return self.restore(self.segmenter, self.optimizer)
 
     def choose_start(self) -> None:
-        """Before the first step of a head that no model has given, tries random starts for it."""
+        """Before the first step, tries random starts for the head, unless it comes from an initial model."""
 
         def trial(batches: Iterator[TrainBatch]) -> None:
             optimizer = make_optimizer(self.segmenter, self.config.optimizer)

@@ -1,8 +1,8 @@
 """Chooses the random initial weights of a head with `reduced_channels`, as k-means chooses among several starts.
 
-Some starts divide the background between two regions, such as sky and ground. The motion loss hardly tells, but merging
-then loses several points of J. The first steps decide it, so each start is trained briefly, and its regions are looked
-at. The training then begins anew from the chosen start, and takes the same steps again.
+Some starts divide the background between two regions, such as sky and ground. The motion loss hardly shows this, but
+merging then loses several points of J. It is settled in the first steps, so each start is trained briefly and judged by
+its regions. The training then begins anew from the chosen start, and takes the same steps again.
 """
 
 from collections.abc import Callable, Iterator
@@ -19,7 +19,9 @@ from gwm_model.learning.training import TrainBatch
 from gwm_model.networks.reduced_head import ReducedMaskFormerHead
 
 TRIAL_STEPS = 60
+"""Each start is trained for this many steps before its regions are judged."""
 MAX_STARTS = 5
+"""At most this many starts are tried, including the one that the training's seed gives."""
 WHOLE_BACKGROUND = 0.95
 """A start is taken at once if one region holds this share of the border after its trial."""
 
