@@ -25,6 +25,7 @@ from yaml.reader import ReaderError
 
 from gwm.common.console import DISTRIBUTION, without_secrets
 from gwm.common.errors import GwmError
+from gwm.common.limits import MAX_CONFIG_BYTES
 from gwm_model.errors import first_line
 
 if TYPE_CHECKING:
@@ -36,7 +37,6 @@ EXTENDS = "extends"
 """The key by which a config file names the base file that it overrides."""
 TO_BE_GIVEN = "???"
 """Shown in place of a value that has no default."""
-MAX_YAML_BYTES = 2**20
 
 
 def load_config(cls: type[T], path: str | None, words: Sequence[str]) -> T:
@@ -175,7 +175,7 @@ def _own_file(path: str) -> str:
 def _read_yaml(path: str) -> dict[str, Any]:
     try:
         with Path(path).open("rb") as file:
-            values = yaml.load(file.read(MAX_YAML_BYTES), Loader=_TextLoader) or {}  # noqa: S506
+            values = yaml.load(file.read(MAX_CONFIG_BYTES), Loader=_TextLoader) or {}  # noqa: S506
     except KeyError as error:
         raise GwmError(f"{path} names {error}, which is no variable of the environment.") from error
     except ReaderError as error:

@@ -17,14 +17,13 @@ from typing import IO, BinaryIO, NamedTuple, cast
 
 from gwm.common.console import printable
 from gwm.common.errors import UnitError
+from gwm.common.limits import MAX_SIDECAR_BYTES, size_in_words
 from gwm.inputs.columns import kept
 from gwm.inputs.kinds import ARCHIVE_SUFFIXES, KINDS, METADATA_NAMES, SIDE_FILES, Columns, Kind, suffix_of
 
 BROKEN = (tarfile.TarError, zipfile.BadZipFile, gzip.BadGzipFile, zlib.error, lzma.LZMAError, EOFError)
 """The exceptions that the standard library raises for a damaged archive."""
 GZIP_MARK = b"\x1f\x8b"
-SIDECAR_BYTES = 2**20
-"""The largest sidecar file (such as an image's JSON) that is read for `keep_columns`."""
 ALL_FIELDS = "all"
 """The value of decode.tar_field that reads every image and video of a sample, as earlier versions did."""
 ANNOTATION = re.compile(
@@ -207,7 +206,8 @@ class _Samples:
             except (UnitError, ValueError, RecursionError, *BROKEN):
                 values = {}
                 self.notes[
-                    f"gwm: some {suffix} files in archives are damaged or over 1 MiB, so their keep_columns are empty."
+                    f"gwm: some {suffix} files in archives are damaged or over {size_in_words(MAX_SIDECAR_BYTES)}, so "
+                    "their keep_columns are empty."
                 ] = None
             self._fields.setdefault(owner, {}).setdefault(name, []).append(values)
         return None
@@ -215,7 +215,7 @@ class _Samples:
     def _read(
         self, opened: Callable[[], IO[bytes]], size_bytes: int, name: str, *, is_json: bool
     ) -> dict[str, object]:
-        if size_bytes > SIDECAR_BYTES:
+        if size_bytes > MAX_SIDECAR_BYTES:
             raise ValueError(size_bytes)
         text = opened().read(size_bytes).decode("utf-8-sig", errors="replace")
         fields = json.loads(text) if is_json else {}

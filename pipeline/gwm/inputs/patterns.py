@@ -7,12 +7,12 @@ from functools import cache
 from fsspec.utils import glob_translate
 
 from gwm.common.errors import GwmError
+from gwm.common.limits import MAX_BRACE_NAMES
 from gwm.inputs.kinds import is_web
 from gwm.io import storage
 
 BRACES = re.compile(r"\{(?:(\d{1,18})\.\.(\d{1,18})(?:\.\.([1-9]\d{0,17}))?|([^{},]*(?:,[^{},]*)+))\}")
 WILDCARD = re.compile(r"[*?\[]")
-MAX_EXPANDED = 1_000_000
 IN_DEFAULT_OUTPUT = re.compile(r"-(flow|model|detector|masks|objects)/")
 """Matches the path of a file in an output that gwm has named after its input."""
 
@@ -69,9 +69,9 @@ def expand_braces(pattern: str) -> list[str]:
     """Expands the braces in a pattern as a shell does. Raises GwmError if there are too many results."""
     expanded: dict[str, None] = {}
     for count, text in enumerate(_expanded(pattern)):
-        if count == MAX_EXPANDED:
+        if count == MAX_BRACE_NAMES:
             raise GwmError(
-                f"The braces in {pattern} name over {MAX_EXPANDED:,} files: name their folder instead."
+                f"The braces in {pattern} name over {MAX_BRACE_NAMES:,} files: name their folder instead."
             )
         expanded[text] = None
     return [*expanded]

@@ -15,6 +15,7 @@ import pyarrow.parquet as pq
 
 from gwm.common.console import printable, say_once
 from gwm.common.errors import GwmError, UnitError
+from gwm.common.limits import MAX_LINE_CHARACTERS
 from gwm.config import DecodeLimits
 from gwm.inputs.files import held_reader, open_input, parser_errors, shown
 from gwm.inputs.kinds import ARCHIVE_SUFFIXES, KINDS, PARQUET, member_at, suffix_of
@@ -36,7 +37,6 @@ ROWS_ABOVE = 5
 """The number of leading rows that are searched for the header, since a table may start with a title."""
 ROWS_COMPARED = 1000
 """The number of leading rows that determine a list's format. An error there rejects the list; later, only its row."""
-LONGEST_LINE = 2**26
 ENCODINGS = {
     codecs.BOM_UTF8: "utf-8-sig",
     codecs.BOM_UTF32_LE: "utf-32",  # begins like the next one
@@ -131,8 +131,8 @@ def _lines(file: BinaryIO) -> Iterator[str]:
     while data:
         *whole, begun = (begun + decoder.decode(data)).split("\n")
         yield from (f"{line}\n" for line in whole)
-        if len(begun) > LONGEST_LINE:
-            raise UnitError(f"a line has over {LONGEST_LINE:,} characters")
+        if len(begun) > MAX_LINE_CHARACTERS:
+            raise UnitError(f"a line has over {MAX_LINE_CHARACTERS:,} characters")
         data = file.read(2**20)
     if last := begun + decoder.decode(b"", final=True):
         yield last

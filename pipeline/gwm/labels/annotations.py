@@ -20,6 +20,7 @@ import PIL.ImageDraw
 from pycocotools import mask as coco
 
 from gwm.common.errors import UnitError
+from gwm.common.limits import MAX_EXAMPLES
 from gwm.formats.masks import decode_mask, encode_mask
 from gwm.io import storage
 from gwm.labels.label_files.coco import CocoAnnotation, CocoFile, CocoImage, Polygons, Runs
@@ -34,8 +35,6 @@ from gwm.labels.label_files.labelme import (
 from gwm.labels.label_files.yolo import is_yolo, parse_yolo
 from gwm.media.images import Mask, Size
 
-MOST_EXAMPLES = 200
-"""The maximum number of example masks. More would take gigabytes and barely improve a linear probe."""
 ANNOTATED = re.compile(rb'"(?:annotations|shapes)"\s*:\s*\[')
 """Matches the key that identifies a JSON file as COCO or LabelMe annotations."""
 YOLO_SIZE_PX = (1024, 1024)
@@ -141,8 +140,8 @@ def _from_coco(file: CocoFile, annotations: Sequence[CocoAnnotation], path: str)
     for annotation in annotations:
         if not annotation.is_point_or_line:
             by_image[annotation.image_id].append(annotation)
-    if (count := sum(image.id in by_image for image in file.images)) > MOST_EXAMPLES:
-        raise UnitError(f"{path} has {count:,} masks, and gwm takes up to {MOST_EXAMPLES}: choose some")
+    if (count := sum(image.id in by_image for image in file.images)) > MAX_EXAMPLES:
+        raise UnitError(f"{path} has {count:,} masks, and gwm takes up to {MAX_EXAMPLES}: choose some")
     older = file.older_image_ids()
     masks = []
     for image in file.images:

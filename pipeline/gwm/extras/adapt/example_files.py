@@ -13,13 +13,14 @@ from pycocotools import mask as coco
 
 from gwm.common.console import say_once
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
+from gwm.common.limits import MAX_EXAMPLES
 from gwm.config import AdaptConfig, DecodeLimits, SegmentConfig
 from gwm.formats.masks import encode_mask
 from gwm.formats.record import read_record
 from gwm.inputs.kinds import IMAGE_SUFFIXES, suffix_of
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
-from gwm.labels.annotations import MOST_EXAMPLES, YOLO_SIZE_PX, ExampleMask, read_annotations
+from gwm.labels.annotations import YOLO_SIZE_PX, ExampleMask, read_annotations
 from gwm.labels.label_files.entries import errors_of
 from gwm.labels.mask_files import read_mask_file
 from gwm.labels.truth.datasets import files_below, files_of_other_splits, images_among, read_object_truth
@@ -37,7 +38,7 @@ NEAR_THE_END = 0.15
 OF_OBJECTS = "objects-"
 """The prefix of the digest of examples that train the instance head."""
 TO_KEEP_EMPTY = (
-    f" If they show only background, give gwm distill keep_empty=true, with at most {MOST_EXAMPLES} examples."
+    f" If they show only background, give gwm distill keep_empty=true, with at most {MAX_EXAMPLES} examples."
 )
 
 
@@ -116,9 +117,9 @@ def _labelled(truth: ObjectTruth, spec: str, *, keep_empty: bool | None) -> Obje
             f"At least one of examples={spec} must show an object, but they are {truth.in_words()}"
         )
     num_labelled = len(truth.images if keep_empty else drawn)
-    if num_labelled > MOST_EXAMPLES:
+    if num_labelled > MAX_EXAMPLES:
         raise GwmError(
-            f"examples={spec} has {num_labelled:,} labelled images, and gwm takes up to {MOST_EXAMPLES}: choose some."
+            f"examples={spec} has {num_labelled:,} labelled images, and gwm takes up to {MAX_EXAMPLES}: choose some."
         )
     are_unlabelled = _are_unlabelled(
         len(truth.images) - len(drawn),
@@ -266,12 +267,12 @@ def _are_masks(folder: str, images: Sequence[str], texts: Sequence[str], limits:
 
 
 def _limited(masks: Iterable[ExampleMask]) -> list[ExampleMask]:
-    """Collects masks into a list, and raises UnitError as soon as more than MOST_EXAMPLES of them are not empty."""
+    """Collects masks into a list, and raises UnitError as soon as more than MAX_EXAMPLES of them are not empty."""
     taken, count = [], 0
     for mask in masks:
         taken.append(mask)
-        if (count := count + (not is_empty(mask))) > MOST_EXAMPLES:
-            raise UnitError(f"there are more than the {MOST_EXAMPLES} masks that gwm takes: choose some")
+        if (count := count + (not is_empty(mask))) > MAX_EXAMPLES:
+            raise UnitError(f"there are more than the {MAX_EXAMPLES} masks that gwm takes: choose some")
     return taken
 
 
@@ -296,7 +297,7 @@ def _are_unlabelled(count: int, total: int, *, are_exported: bool, advice: str =
 
     Labelling tools export all images of a task, also those that nobody has looked at.
     """
-    are_unlabelled = total > MOST_EXAMPLES or (are_exported and 2 * count > total)
+    are_unlabelled = total > MAX_EXAMPLES or (are_exported and 2 * count > total)
     if are_unlabelled:
         say_once(
             f"gwm: {count:,} of the {total:,} images of the examples have no annotation. Because they are so "

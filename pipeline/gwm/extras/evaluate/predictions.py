@@ -16,6 +16,7 @@ from typing import Any, Literal, NamedTuple
 
 from gwm.common.console import say
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
+from gwm.common.limits import MAX_ZIPPED_MASK_BYTES
 from gwm.config import DecodeLimits
 from gwm.extras.evaluate.layouts import AnnotatedSequence, frame_name
 from gwm.extras.export.changes import InputChanges, find_changes
@@ -33,8 +34,6 @@ from gwm.labels.truth.pairing import Label, Pairing
 from gwm.labels.truth.pictures import Picture
 from gwm.resume.moves import with_inputs_nearby
 
-MAX_PNG_BYTES = 64 * 2**20
-"""A member of a zip that unpacks to more bytes is refused as a mask."""
 ROW_COLUMNS = ("source", "frame_index", "height_px", "width_px", "mask_rle", "error")
 
 Kind = Literal["shards", "folder", "zip"]
@@ -222,9 +221,9 @@ def _zip_errors(sentence: str) -> Iterator[None]:
 
 
 def _read_member(url: str, archive: zipfile.ZipFile, name: str) -> bytes:
-    """Reads a member of a zip, up to its declared size. Raises GwmError if that size is above MAX_PNG_BYTES."""
+    """Reads a member of a zip, up to its declared size. Raises GwmError if that size is above MAX_ZIPPED_MASK_BYTES."""
     info = archive.getinfo(name)
-    if info.file_size > MAX_PNG_BYTES:
+    if info.file_size > MAX_ZIPPED_MASK_BYTES:
         raise GwmError(f"{url}: {name} is no mask: it unpacks to {info.file_size} bytes.")
     with _zip_errors(f"{url}: {name} cannot be unpacked"):
         return archive.read(info)

@@ -20,6 +20,7 @@ from aiohttp.typedefs import Handler
 
 from gwm.common.console import printable, without_secrets
 from gwm.common.errors import GwmError, UnitError
+from gwm.common.limits import MAX_REVIEW_REQUEST_BYTES
 from gwm.common.torch_setup import usable_gpus
 from gwm.config import AdaptConfig, DecodeLimits, Device, FrameSelection
 from gwm.engine.resolve import with_original_decoding
@@ -122,7 +123,8 @@ def open_session(config: ReviewConfig) -> ReviewSession:
 
 def make_app(session: ReviewSession, host: str) -> web.Application:
     """Returns the web application that serves a review session's page and routes."""
-    routes, app = _Routes(session), web.Application(middlewares=[_guard(host)], client_max_size=2**23)
+    routes = _Routes(session)
+    app = web.Application(middlewares=[_guard(host)], client_max_size=MAX_REVIEW_REQUEST_BYTES)
     app.add_routes(
         [
             web.get("/", partial(_file, "review.html")),

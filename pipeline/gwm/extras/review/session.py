@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 
 from gwm.common.errors import UnitError, as_gwm_error
+from gwm.common.limits import MAX_EXAMPLES
 from gwm.config import DecodeLimits
 from gwm.extras.adapt.example_files import mask_paths, read_example_mask, read_example_masks
 from gwm.extras.adapt.example_images import (
@@ -31,7 +32,7 @@ from gwm.formats.validation import what_to_expect
 from gwm.inputs.kinds import Source, suffix_of
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
-from gwm.labels.annotations import MOST_EXAMPLES, ExampleMask
+from gwm.labels.annotations import ExampleMask
 from gwm.labels.truth.pictures import Picture, resized_mask
 from gwm.media.images import Mask
 from gwm.media.pictures import encode_mask_png
@@ -56,7 +57,7 @@ class ReviewSession:
         self.folder = folder
         self._finders = {0: ObjectFinder(segmenter=self._model.segmenter(device))}
         """The dataset's model under the key 0, and the most recently fitted model under the number of its fit."""
-        self._example = lru_cache(maxsize=MOST_EXAMPLES)(
+        self._example = lru_cache(maxsize=MAX_EXAMPLES)(
             lambda name, mask: Example(*read_example(self.pictures[name], mask, limits))
         )
         self._learner: ExampleLearner | None = None

@@ -19,6 +19,7 @@ from aiohttp.http import HttpProcessingError
 
 from gwm.common.console import printable
 from gwm.common.errors import GwmError
+from gwm.common.limits import MAX_FORM_PARTS
 from gwm.config import ExportConfig, SegmentConfig, ServeConfig
 from gwm.extras.serve.finder import OPTIONS, Finder, Found, load
 from gwm.extras.serve.listening import listen
@@ -35,7 +36,7 @@ KEYS = {field.name for config in (ServeConfig, SegmentConfig, ExportConfig) for 
 
 Other fields, such as those of buttons, are ignored.
 """
-MOST_PARTS, REASON_SHOWN = 16, 100
+REASON_SHOWN = 100
 AT_ONCE = 2
 """The number of images processed at once: while one passes through the network, another is decoded or encoded."""
 
@@ -126,7 +127,7 @@ class _Part(NamedTuple):
 async def _parts(request: web.Request, max_bytes: int) -> list[_Part]:
     parts, form = list[_Part](), await request.multipart()
     while (part := await form.next()) is not None:
-        if not isinstance(part, BodyPartReader) or len(parts) == MOST_PARTS:
+        if not isinstance(part, BodyPartReader) or len(parts) == MAX_FORM_PARTS:
             raise ValueError("it has a form in a form, or too many parts")
         content = bytearray()
         while piece := await part.read_chunk():

@@ -10,12 +10,11 @@ from typing import Any, TypeVar
 
 from gwm.common.console import printable
 from gwm.common.errors import UnitError
+from gwm.common.limits import MAX_COORDINATE_PX
 from gwm.media.images import Size
 
 EntryType = TypeVar("EntryType", bound="Entry")
 
-FARTHEST_PX = 1e6
-"""No image reaches this coordinate."""
 MAX_CHARACTERS_SHOWN = 30
 WHOLE_FILE = "it"
 """The title of a file's outermost entry, in a sentence that has named the file already."""
@@ -100,7 +99,7 @@ class Entry:
         """Returns values of a field as positions in an image."""
         numbers = [self.number(key, value) for value in values]
         for number in numbers:
-            if not abs(number) < FARTHEST_PX:
+            if not abs(number) < MAX_COORDINATE_PX:
                 raise LabelError(
                     f"in {self.title}, a corner is at {number:g}, which is not a position in an image"
                 )
@@ -116,7 +115,7 @@ class Entry:
     def side_px(self, key: str, value: Any) -> int:
         """Returns a value of a field as an image's height or width, which is 0 if the value is empty."""
         side_px = self.number(key, value or 0)
-        if not abs(side_px) < FARTHEST_PX:
+        if not abs(side_px) < MAX_COORDINATE_PX:
             raise self.wrong_value(key, value, "the side of an image")
         return int(side_px)
 

@@ -12,6 +12,7 @@ from pycocotools import mask as coco
 
 from gwm.common.console import counted, printable
 from gwm.common.errors import GwmError, UnitError
+from gwm.common.limits import MAX_CLASSES
 from gwm.formats.masks import encode_mask
 from gwm.labels.annotations import Fit, mask_of_png, mask_of_runs, points_of
 from gwm.labels.label_files.entries import label_name
@@ -22,8 +23,6 @@ from gwm_model.detector.objects import Category
 from gwm_model.image_io.originals import TURNED
 from gwm_model.images import downscaled_size
 
-MAX_CLASSES = 200
-"""The most classes that a model tells apart."""
 CLASSES_NAMED = 20
 CROPPED_PIXELS = 2**19
 """The cropped masks of one image have at most this many pixels together."""

@@ -119,6 +119,6 @@ def test_a_damaged_or_exploding_zip_is_one_sentence(tmp_path, monkeypatch):
     path.write_bytes(data)
     with pytest.raises(GwmError, match="cannot be unpacked"):
         check(str(path), [0])
-    monkeypatch.setattr("gwm.extras.evaluate.predictions.MAX_PNG_BYTES", 1000)
+    monkeypatch.setattr("gwm.extras.evaluate.predictions.MAX_ZIPPED_MASK_BYTES", 1000)
     with pytest.raises(GwmError, match=r"00000.png is no mask: it unpacks to 1000000 bytes"):
         check(write_zip(path, {"dog/00000.png": bytes(10**6)}), [0])

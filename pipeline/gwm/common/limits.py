@@ -1,0 +1,54 @@
+"""The limits of size, nesting and count that inputs have. Past one, an input is refused with a message that names it.
+
+The table in guides/guarantees.md has a row for each constant, in this order, and a test compares the two. The limits
+that users can change are options, such as `decode.max_bytes`.
+"""
+
+KIB, MIB, GIB = 2**10, 2**20, 2**30
+
+# Videos and images
+
+# Folders, patterns and archives
+
+MAX_BRACE_NAMES = 1_000_000
+"""The most names to which the braces of a pattern expand."""
+MAX_SIDECAR_BYTES = 1 * MIB
+"""The largest sidecar file in an archive, such as an image's JSON, that is read for `keep_columns`."""
+
+# Lists
+
+MAX_LINE_CHARACTERS = 2**26
+"""The longest line of a list."""
+
+# Configs
+
+MAX_CONFIG_BYTES = 1 * MIB
+"""The largest YAML file of options."""
+
+# Labels, predictions and regions
+
+MAX_EXAMPLES = 200
+"""The most example masks. More would take gigabytes and barely improve a linear probe."""
+MAX_CLASSES = 200
+"""The most classes that a model tells apart."""
+MAX_COORDINATE_PX = 1_000_000
+"""The farthest coordinate in a label file. No image reaches it."""
+MAX_ZIPPED_MASK_BYTES = 64 * MIB
+"""The largest predicted mask in a zip file, once it is unpacked."""
+
+# Models
+
+# Requests to servers
+
+MAX_FORM_PARTS = 16
+"""The most parts of a form that is sent to `gwm serve`."""
+MAX_REVIEW_REQUEST_BYTES = 8 * MIB
+"""The largest request to `gwm review`."""
+
+
+def size_in_words(num_bytes: int) -> str:
+    """Returns a limit in bytes as messages and the manual state it, such as `64 MiB`."""
+    for unit, name in ((GIB, "GiB"), (MIB, "MiB"), (KIB, "KiB")):
+        if num_bytes % unit == 0:
+            return f"{num_bytes // unit} {name}"
+    return f"{num_bytes:,} bytes"
