@@ -8,7 +8,6 @@ their scores and by its own.
 import math
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
@@ -22,7 +21,7 @@ from gwm_model.detector.augmentation import VIEWS, CutoutsByVideo, scaled_compos
 from gwm_model.detector.calibration import calibrated_threshold, count_error_at, expected_count_error
 from gwm_model.detector.decoding.merging import HeadViews
 from gwm_model.detector.interface import DecodingRequest
-from gwm_model.detector.labels.boxes import BoxExample, label_boxes
+from gwm_model.detector.labels.boxes import BoxExample, label_boxes, to_outline
 from gwm_model.detector.labels.cutouts import PastedObject, cut_out
 from gwm_model.detector.labels.image import LabelledImage
 from gwm_model.detector.metrics import ImageComparison, ap50, average_precisions, match_boxes
@@ -100,8 +99,6 @@ class Expectation:
     """The scores on the examples of `last_fold` alone, on which a compact detector is compared with this head."""
     seems_partial: bool = False
     """Whether many objects of the examples seem to have no box."""
-    has_outlines: bool = True
-    """False if SAM 2 was needed and could not be had, so that boxes were filled with ellipses."""
 
 
 class Variant(NamedTuple):
@@ -133,21 +130,17 @@ def fit_to_boxes(
         raise ValueError("The examples have no box: at least one image must show an object.")
     extractor = replace(extractor, segmenter=deepcopy(extractor.segmenter).eval())
     expectation = _Fit(extractor, examples, detector_of, report).run(sam)
-    return extractor.segmenter, replace(
-        expectation, has_outlines=sam is not None or not _lack_masks(examples)
-    )
+    return extractor.segmenter, expectation
 
 
 def outliner_for(examples: Sequence[BoxExample]) -> Sam | None:
-    """Loads SAM 2 onto the CPU, if some boxes have no mask and if it can be had."""
-    if _lack_masks(examples):
-        with suppress(ValueError):
-            return load_sam("cpu", QUICK_SIDE_PX)
-    return None
-
-
-def _lack_masks(examples: Sequence[BoxExample]) -> bool:
-    return any(mask is None for example in examples for mask in example.masks)
+    """Loads SAM 2 onto the CPU if it has boxes to outline. Raises ValueError if it cannot be had."""
+    if not any(to_outline(example) for example in examples):
+        return None
+    try:
+        return load_sam("cpu", QUICK_SIDE_PX)
+    except ValueError as error:
+        raise ValueError(f"Examples that have only boxes need SAM 2, which outlines them. {error}") from error
 
 
 def deal_folds(examples: Sequence[BoxExample]) -> list[list[BoxExample]]:

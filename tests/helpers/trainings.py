@@ -10,6 +10,10 @@ def no_sam(*_: object) -> Sam:
     raise ValueError("It cannot be downloaded.")
 
 
+def skip_sam(*_: object) -> None:
+    """Stands in for `load_sam` where ellipses will do as the masks of example boxes."""
+
+
 def drop_record_keys(output: Path | str, *keys: str) -> None:
     """Makes an output's dataset.json that of a version which did not know these keys."""
     file = Path(output, "dataset.json")

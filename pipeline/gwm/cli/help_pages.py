@@ -264,8 +264,9 @@ Runs the whole pipeline on rendered videos, and scores it on new scenes.
 With --paper, it starts Ray for the paper's method: RAFT's flow, two DDP workers
 and DINO merging. Without, it trains the default model, and also finds objects
 and tracks. Both take some minutes and need no GPU. If weights cannot be
-downloaded, they say so and take a weaker network. Of your own videos, --paper
-segments 32 frames. Other videos need another --output.
+downloaded, rendered videos get a weaker network, and with yours the demo stops.
+Of your own videos, --paper segments 32 frames. Other videos need another
+--output.
 """
 
 VERIFY = """

@@ -16,7 +16,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from gwm.common.console import say
 from gwm.common.errors import GwmError
 from gwm.config import TrainConfig
 from gwm.formats import ownership
@@ -78,24 +77,16 @@ class Labels(NamedTuple):
 
 
 def load_sam_for_labels(config: TrainConfig) -> Sam | None:
-    """Loads SAM 2 if a training may need it, and at its first start records which labels it can have."""
+    """Loads SAM 2 if a training may need it, and at its first start records which labels it was asked for."""
     record = read_instance_record(config.output)
     labels = record.labels if record else config.instance_labels
-    sam = None
     try:
-        if labels != "components":
-            sam = load_sam("cpu", QUICK_SIDE_PX)
+        sam = None if labels == "components" else load_sam("cpu", QUICK_SIDE_PX)
     except ValueError as error:
-        if record or labels == "sam2":
-            raise GwmError(
-                f"This training needs SAM 2 for its instance labels. {error} To do without it, train into another "
-                "output with instance_labels=components."
-            ) from error
-        labels = "components"
-        say(
-            "gwm: warning: the instance head will learn from connected components, and so miss objects that crowd or "
-            f"rest, because SAM 2 cannot be used. {error}"
-        )
+        raise GwmError(
+            f"This training needs SAM 2 for its instance labels. {error} To do without it, run gwm train with "
+            "instance_labels=components and another output."
+        ) from error
     if record is None:
         InstanceRecord(labels=labels).write(config.output)
     return sam

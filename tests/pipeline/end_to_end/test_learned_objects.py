@@ -45,7 +45,7 @@ from tests.helpers.found_objects import objects_of, rows_of, scores_of
 from tests.helpers.guide_blocks import EXAMPLES
 from tests.helpers.stages import StagesOfPrepare
 from tests.helpers.tiny_segmenter import served
-from tests.helpers.trainings import no_sam
+from tests.helpers.trainings import skip_sam
 
 NO_REPORT = {"report": {"num_samples": 0}}
 INPUT_PX = 140
@@ -161,7 +161,7 @@ def fitted(dinov2_weights: str, tmp_path_factory: pytest.TempPathFactory) -> Ite
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(sys.modules, "ray", None)
         patch.setattr(examples, "FIT", replace(examples.FIT, num_composites=160, num_steps=260))
-        patch.setattr(examples, "load_sam", no_sam)  # ellipses suit discs
+        patch.setattr(examples, "load_sam", skip_sam)  # ellipses suit discs
         summary = gwm.segment(
             folder / "new",
             folder / "out",

@@ -17,7 +17,7 @@ from gwm_model import save_segmenter
 from gwm_model.detector import examples
 from gwm_model.networks.segmenter import general_segmenter
 from tests.helpers.distillation import write_shapes
-from tests.helpers.trainings import no_sam
+from tests.helpers.trainings import skip_sam
 from tests.helpers.users_files import QUICK, Project
 
 
@@ -52,7 +52,7 @@ def project_of(
             save_segmenter(start, inputs / "initial")
             patch = request.getfixturevalue("monkeypatch")
             patch.setattr(examples, "FIT", replace(examples.FIT, num_composites=4, num_steps=4))
-            patch.setattr(examples, "load_sam", no_sam)
+            patch.setattr(examples, "load_sam", skip_sam)
         root = request.getfixturevalue("s3").url if place == "s3" else str(tmp_path)
         places = {"inputs": str(inputs), "model": tiny_model, "flow": rendered_flow}
         return Project(command, places, root, request.getfixturevalue("capsys"))

@@ -180,17 +180,18 @@ def test_a_training_that_asks_for_sam_is_warned_if_sam_outlines_nothing(
     assert instances.NO_OUTLINES in capsys.readouterr().err
 
 
-def test_without_sam_a_new_training_says_so_and_keeps_to_components(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any
+def test_without_sam_a_new_training_stops_and_settles_on_no_other_labels(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    config = TrainConfig(flow="flow", output=str(tmp_path))
+    config = TrainConfig(flow="flow", output=str(tmp_path / "auto"))
     monkeypatch.setattr(instance_labels, "load_sam", no_sam)
-    with pytest.raises(GwmError, match="needs SAM 2"):
-        instance_labels.load_sam_for_labels(replace(config, instance_labels="sam2"))
-    assert instance_labels.load_sam_for_labels(config) is None
-    assert "will learn from connected components" in capsys.readouterr().err
+    for labels in ("auto", "sam2"):
+        with pytest.raises(GwmError, match="needs SAM 2"):
+            instance_labels.load_sam_for_labels(replace(config, instance_labels=labels))
+    without = replace(config, output=str(tmp_path / "components"), instance_labels="components")
+    assert instance_labels.load_sam_for_labels(without) is None
     monkeypatch.setattr(instance_labels, "load_sam", lambda *_: DiscSam())
-    assert instance_labels.load_sam_for_labels(config) is None
+    assert isinstance(instance_labels.load_sam_for_labels(config), DiscSam)
 
 
 def test_an_older_training_keeps_its_segmenter_and_starts_its_head_again_once(

@@ -61,10 +61,6 @@ STARTS_FROM_BUILTIN = (
     "the fit starts from the built-in model. To keep what was learned from videos, give the output of gwm train as "
     "model=."
 )
-NO_OUTLINES = (
-    "SAM 2 could not be loaded, so the model has learned ellipses as the masks of the boxes: for outlines, install it "
-    f"as {GUIDE} says, and choose another output."
-)
 
 
 class BoxedExamples(NamedTuple):
@@ -207,7 +203,8 @@ class FitToBoxes(Stage[Sequence[BoxExample], tuple[InstanceHead | None, Expectat
         self, start: Segmenter, examples: Sequence[BoxExample], precision: InferencePrecision
     ) -> None:
         self._start = start
-        self._sam = outliner_for(examples)
+        with as_gwm_error(ValueError):
+            self._sam = outliner_for(examples)
         self._finder_of = partial(default_finder, precision=precision)
 
     def load(self, device: str, num_threads: int) -> None:
@@ -242,16 +239,11 @@ def fit_instance_head(
     fitted.class_id = chosen_class_id(examples.truth, job.config.classes)
     record = {"num_examples": len(examples.images), **examples.truth.summary(), **asdict(expected)}
     validation: dict[str, Any] = {"examples": record}
-    warnings = []
     if expected.seems_partial:
-        warnings.append(PARTIAL)
-    if not expected.has_outlines:
-        warnings.append(NO_OUTLINES)
-    if warnings:
-        validation["warning"] = " ".join(warnings)
+        validation["warning"] = PARTIAL
     _record_fit(job, validation, examples.inputs)
-    if warnings:
-        say(f"gwm: {validation['warning']}")
+    if expected.seems_partial:
+        say(f"gwm: {PARTIAL}")
     return fitted
 
 

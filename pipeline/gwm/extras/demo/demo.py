@@ -1,7 +1,7 @@
 """Runs `gwm demo`: the pipeline on rendered scenes, or on the user's videos, followed by a report.
 
 It trains the default model, for which DINOv2 is downloaded, and ends by comparing it with the built-in model on scenes
-that training did not see. When offline, it trains a small U-Net from scratch instead. Flow comes from DIS, unless
+that training did not see. Offline, rendered scenes train a small U-Net instead. Flow comes from DIS, unless
 RAFT's weights are available. With DINOv2, the demo also finds the events and tracks of a rendered static camera.
 """
 
@@ -84,7 +84,9 @@ def _default_demo(output: str, videos: str | None) -> dict[str, Any]:
     source = storage.absolute(videos) if videos else below("videos")
     preparing = prepare_config([f"videos={source}", f"output={below('flow')}"])
     refuse_other_videos(preparing, below("model"), are_rendered=videos is None)
-    training = train_config([f"flow={below('flow')}", f"output={below('model')}"])
+    training = train_config(
+        [f"flow={below('flow')}", f"output={below('model')}"], are_rendered=videos is None
+    )
     networks = {
         "optical flow": preparing.estimate_flow.estimator,
         "segmenter": SEGMENTERS[training.segmenter.architecture][1],

@@ -21,6 +21,7 @@ from gwm_model.errors import first_line
 from gwm_model.flow.raft_weights import RaftName, downloaded_checkpoint
 from gwm_model.networks.hub import published_dinov2
 from gwm_model.networks.weights import impatient_downloads
+from gwm_model.postprocessing.sam import published_sam
 
 VALUES = "conf/demo"
 """The folder with the config files of the demo's commands."""
@@ -63,9 +64,11 @@ UNET = Choice(
 )
 
 
-def paper_flow(output: str) -> Choice:
-    """Returns the flow network that an output was started with, or else RAFT, or DIS if RAFT is unavailable."""
-    estimator = _recorded(output, "estimate_flow.estimator") or _available_flow_network()
+def paper_flow(output: str, *, are_rendered: bool) -> Choice:
+    """Returns the flow network that an output was started with, or else RAFT. Rendered videos can do with DIS."""
+    estimator = _recorded(output, "estimate_flow.estimator")
+    if estimator is None:
+        estimator = _available_flow_network() if are_rendered else flow_network(on_gpu=True)
     return _announced(FLOW_NETWORKS.get(estimator, FLOW_NETWORKS["raft_large"]))
 
 
@@ -75,12 +78,18 @@ def _recorded(output: str, option: str) -> str | None:
     return begun.record.text(option) if begun else None
 
 
-def _why_no_dinov2() -> str | None:
-    """Downloads DINOv2 unless it is cached; returns the reason if that fails."""
+def _why_no_dinov2(*, are_rendered: bool) -> str | None:
+    """Downloads DINOv2 unless it is cached. If that fails, returns the reason; raises GwmError for a user's videos."""
     try:
         published_dinov2(BackboneConfig().name)
     except OSError as error:
-        return first_line(error.__cause__ or error)
+        reason = first_line(error.__cause__ or error)
+        if are_rendered:
+            return reason
+        raise GwmError(
+            f"Training on your videos needs DINOv2, which cannot be downloaded ({reason}); {BACKBONE_VARIABLE} may "
+            "name a copy of the weights."
+        ) from error
     return None
 
 
@@ -94,11 +103,11 @@ def _available_flow_network() -> str:
     return flow_network(on_gpu=True)  # the large one, unless the user's weights are the small one's
 
 
-def paper_segmenter(output: str) -> Choice:
-    """Returns the segmenter that an output was started with, or else MaskFormer, or a U-Net without DINOv2."""
+def paper_segmenter(output: str, *, are_rendered: bool) -> Choice:
+    """Returns the segmenter that an output was started with, or else MaskFormer. Rendered videos may get a U-Net."""
     if architecture := _recorded(output, "segmenter.architecture"):
         return _announced(UNET if architecture == "unet" else MASKFORMER)
-    if not os.environ.get(BACKBONE_VARIABLE) and (reason := _why_no_dinov2()):
+    if not os.environ.get(BACKBONE_VARIABLE) and (reason := _why_no_dinov2(are_rendered=are_rendered)):
         say(f"gwm: the download failed ({reason}).")
         return _announced(UNET)
     return MASKFORMER
@@ -129,14 +138,28 @@ def is_cached(network: RaftName) -> bool:
     return Path(torch.hub.get_dir(), "checkpoints", Path(url).name).is_file()
 
 
-def train_config(words: list[str]) -> TrainConfig:
+def train_config(words: list[str], *, are_rendered: bool) -> TrainConfig:
     """Returns the demo's config for `gwm train`, with the overrides in `words`.
 
     It trains the architecture that the output was started with, or else the best one that is available.
     """
     output = load_config(TrainConfig, None, words).output
-    architecture = begun_architecture(output) or available_architecture()
+    architecture = begun_architecture(output) or available_architecture(are_rendered=are_rendered)
+    if are_rendered and architecture == "residual":
+        words = [*words, f"instance_labels={_instance_labels(output)}"]
     return load_config(TrainConfig, f"{VALUES}/{SEGMENTERS[architecture][0]}", words)
+
+
+def _instance_labels(output: str) -> str:
+    """Returns the instance labels that an output was started with, or else the best that are available."""
+    if Dataset.found(output):
+        return _recorded(output, "instance_labels") or "auto"
+    try:
+        published_sam()
+    except OSError as error:
+        say(f"SAM 2 cannot be downloaded ({first_line(error)}), so objects are learned from motion alone.")
+        return "components"
+    return "auto"
 
 
 def begun_architecture(output: str) -> str | None:
@@ -154,8 +177,8 @@ def begun_architecture(output: str) -> str | None:
     return str(architecture)
 
 
-def available_architecture() -> str:
-    """Returns the default architecture if DINOv2 is available, or else a fallback, and tells the user why.
+def available_architecture(*, are_rendered: bool) -> str:
+    """Returns the default architecture if DINOv2 is available; else, for rendered videos, a fallback, and says why.
 
     DINOv2 is downloaded unless an environment variable names the backbone's weights.
     """
@@ -168,7 +191,7 @@ def available_architecture() -> str:
                 f"The default segmenter needs the published DINOv2, and {BACKBONE_VARIABLE} names other weights."
             )
         return architecture
-    if reason := _why_no_dinov2():
+    if reason := _why_no_dinov2(are_rendered=are_rendered):
         say(
             f"The default segmenter needs DINOv2, which cannot be downloaded ({reason}), "
             f"so a small U-Net takes its place; {BACKBONE_VARIABLE} may name a copy of the weights."

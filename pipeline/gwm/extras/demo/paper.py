@@ -83,8 +83,8 @@ def paper_demo(output: str, videos: str | None) -> dict[str, Any]:
     began = time.monotonic()
     below = partial(storage.join, output)
     check_folder(output, {FLOW: layouts.FLOW, MODEL: layouts.TRAINING, MASKS: layouts.MASKS})
-    flow = paper_flow(below(FLOW))
-    segmenter = paper_segmenter(below(MODEL))
+    flow = paper_flow(below(FLOW), are_rendered=videos is None)
+    segmenter = paper_segmenter(below(MODEL), are_rendered=videos is None)
     commands = _commands(output, videos, flow, segmenter)
     preparing, training, segmenting = commands
     refuse_other_videos(preparing.load(), below(MODEL), are_rendered=videos is None)

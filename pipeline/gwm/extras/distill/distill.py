@@ -18,7 +18,7 @@ from gwm.engine.marking import marks_output
 from gwm.engine.progress import JobProgress, write_summary
 from gwm.engine.run import Run, open_run
 from gwm.engine.workload import Workload
-from gwm.extras.adapt.examples import NO_OUTLINES, BoxedExamples, chosen_class_id, write_labelled
+from gwm.extras.adapt.examples import BoxedExamples, chosen_class_id, write_labelled
 from gwm.extras.adapt.plan import say_if_outdated
 from gwm.extras.distill.assessment import Assess, Assessment
 from gwm.extras.distill.classes import class_faults, class_warning
@@ -186,11 +186,7 @@ def _train_without_teacher(
     pieces = outline_examples(run, plan, untrained, sample)
     state = train_on_examples(run, training, untrained, sample, pieces)
     write_labelled(plan.config.output, examples.inputs)
-    record = {
-        "teacher": None,
-        "labelled_images": len(examples.images),
-        "has_outlines": not pieces.lacks_outlines,
-    }
+    record = {"teacher": None, "labelled_images": len(examples.images)}
     return _Trained(None, sample, state, record)
 
 
@@ -235,8 +231,6 @@ def _verdict(plan: DistillPlan, record: Mapping[str, Any]) -> dict[str, Any]:
         plan.few_examples_warning(),
         read_validation(plan.teacher_url).get("warning"),
     ]
-    if not record.get("has_outlines", True):
-        warnings.append(NO_OUTLINES)
     verdict = {
         "comparison": comparison_in_words(record),
         "keep_teacher": bool(keep_teacher),

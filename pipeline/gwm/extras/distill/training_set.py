@@ -10,7 +10,7 @@ import cv2
 import numpy as np
 from safetensors.numpy import load, save
 
-from gwm.common.errors import GwmError
+from gwm.common.errors import GwmError, as_gwm_error
 from gwm.common.torch_setup import set_up_torch
 from gwm.engine.run import Run
 from gwm.engine.stage import Stage
@@ -35,7 +35,7 @@ from gwm_model.detector.compact.pieces import Piece, pieces_of
 from gwm_model.detector.compact.sampling import PieceEntry
 from gwm_model.detector.compact.scale import Pyramid, choose_pyramid
 from gwm_model.detector.examples import outliner_for
-from gwm_model.detector.labels.boxes import BoxExample, to_outline, with_outlines
+from gwm_model.detector.labels.boxes import BoxExample, with_outlines
 from gwm_model.detector.labels.image import LabelledImage
 from gwm_model.detector.objects import Instance
 from gwm_model.images import Image, decode_image, encode_image, encode_pixels
@@ -52,8 +52,6 @@ class TrainingSet:
     pyramid: Pyramid
     entries: EntriesByImage
     """The pieces of each image of the sample that is not held out."""
-    lacks_outlines: bool = False
-    """Whether the examples have ellipses as their masks, because SAM 2 could not be loaded."""
 
     @property
     def area_px(self) -> float:
@@ -146,10 +144,9 @@ class WriteOutlinedPieces(WritePieces):
     def __init__(self, sample: LabelledSample, detector: CompactDetector, work_url: str) -> None:
         super().__init__(sample.only_examples(), detector, work_url)
         self._sam = None
-        unmasked = [example for example in sample.examples.values() if to_outline(example)]
-        if unmasked and not storage.exists(self.target.index_url):
-            self._sam = outliner_for(unmasked)
-            self.target = replace(self.target, lacks_outlines=self._sam is None)
+        if not storage.exists(self.target.index_url):
+            with as_gwm_error(ValueError):
+                self._sam = outliner_for([*sample.examples.values()])
 
     def load(self, device: str, num_threads: int) -> None:
         """Sets up torch, and puts a copy of SAM onto a GPU."""
@@ -195,7 +192,7 @@ def store_training_set(run: Run, stage: WritePieces) -> TrainingSet:
     if storage.exists(target.index_url):
         index = storage.read_json(target.index_url)
         stored = {name: [*starmap(PieceEntry, entries)] for name, entries in index["entries"].items()}
-        return replace(target, entries=stored, lacks_outlines=index.get("lacks_outlines", False))
+        return replace(target, entries=stored)
     shards = stage.sample.shards
     entries: dict[str, Sequence[PieceEntry]] = {}
     workload = Workload.of_images(len(stage.sample.titles))
@@ -203,9 +200,7 @@ def store_training_set(run: Run, stage: WritePieces) -> TrainingSet:
         for of_shard in running.executor.run([stage], shards):
             entries |= of_shard
             running.progress.advance()
-    ownership.write_json(
-        *posixpath.split(target.index_url), {"entries": entries, "lacks_outlines": target.lacks_outlines}
-    )
+    ownership.write_json(*posixpath.split(target.index_url), {"entries": entries})
     return replace(target, entries=entries)
 
 

@@ -162,7 +162,7 @@ def test_three_images_with_boxes_make_a_detector(
     def fit_again(extractor: Any, *_: Any) -> tuple[Any, Expectation]:
         assert not extractor.segmenter.finds_instances  # it has not seen the examples
         scores = {"ap50_before": 0.2, "ap50_after": 0.6, "count_error_before": 0.5, "count_error_after": 0.1}
-        return load_segmenter("out/model"), Expectation(**scores, seems_partial=True, has_outlines=True)
+        return load_segmenter("out/model"), Expectation(**scores, seems_partial=True)
 
     monkeypatch.setattr("gwm.extras.adapt.examples.fit_to_boxes", fit_again)
     capfd.readouterr()

@@ -41,7 +41,7 @@ def test_without_weights_everything_is_learned_from_scratch(
     no_weights: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert prepare_config(FLOW).estimate_flow.estimator == "dis"
-    assert train_config(MODEL).segmenter.architecture == "unet"
+    assert train_config(MODEL, are_rendered=True).segmenter.architecture == "unet"
     said = " ".join(capsys.readouterr().err.split())
     assert (
         "The default segmenter needs DINOv2, which cannot be downloaded (no network), so a small U-Net"
@@ -49,6 +49,15 @@ def test_without_weights_everything_is_learned_from_scratch(
     )
     load_config(SegmentConfig, f"{VALUES}/segment.yaml", ["images=a", "model=b", "output=c"])
     load_config(EvaluateConfig, f"{VALUES}/evaluate.yaml", ["data=a", "masks=b", "output=c"])
+
+
+@pytest.mark.parametrize("paper", [False, True])
+def test_without_dinov2_a_users_videos_get_no_weaker_network(
+    no_weights: Path, tmp_path: Path, paper: bool
+) -> None:
+    (tmp_path / "videos").mkdir()
+    with pytest.raises(GwmError, match=r"needs DINOv2, which cannot be downloaded \(no network\)"):
+        demo(str(tmp_path / "demo"), str(tmp_path / "videos"), paper=paper)
 
 
 @pytest.mark.parametrize(
@@ -71,7 +80,10 @@ def test_the_default_segmenter_is_trained_where_dinov2_can_be_downloaded(
 ) -> None:
     monkeypatch.setattr("huggingface_hub.get_hf_file_metadata", Mock())
     monkeypatch.setattr("huggingface_hub.hf_hub_download", download := Mock())
-    assert train_config(MODEL).segmenter == replace(SegmenterConfig(), architecture="residual")
+    monkeypatch.setattr(networks, "published_sam", Mock())
+    assert train_config(MODEL, are_rendered=True).segmenter == replace(
+        SegmenterConfig(), architecture="residual"
+    )
     assert download.call_args.args[0] == "facebook/dinov2-small"
 
 
@@ -83,11 +95,13 @@ def test_a_copy_of_dinov2_gives_the_default_segmenter_and_other_weights_a_decode
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     monkeypatch.setenv("GWM_BACKBONE_WEIGHTS", dinov2_weights)
-    assert train_config(MODEL).segmenter.architecture == "residual"
+    assert train_config(MODEL, are_rendered=True).segmenter.architecture == "residual"
+    assert train_config(MODEL, are_rendered=True).instance_labels == "components"
+    assert train_config(MODEL, are_rendered=False).instance_labels == "auto"
     other = tmp_path / "other.safetensors"
     save_file({name: (2 * each).half() for name, each in load_file(dinov2_weights).items()}, other)
     monkeypatch.setenv("GWM_BACKBONE_WEIGHTS", str(other))
-    assert train_config(MODEL).segmenter.architecture == "maskformer"
+    assert train_config(MODEL, are_rendered=True).segmenter.architecture == "maskformer"
     assert "The default segmenter needs the published DINOv2" in capsys.readouterr().err
 
 
@@ -97,7 +111,7 @@ def test_what_cannot_be_used_is_one_sentence(no_weights: Path, monkeypatch: pyte
     with pytest.raises(GwmError, match=r"GWM_RAFT_WEIGHTS.*/nowhere/weights\.pth"):
         prepare_config(FLOW)
     with pytest.raises(GwmError, match=r"GWM_BACKBONE_WEIGHTS.*/nowhere/weights\.pth"):
-        train_config(MODEL)
+        train_config(MODEL, are_rendered=True)
     with pytest.raises(GwmError, match="local folder"):
         demo("s3://bucket/demo")
 
@@ -184,7 +198,8 @@ def test_demo_with_the_default_segmenter(
 
 
 @pytest.mark.slow
-def test_demo_on_own_videos_has_no_score(small_demo: Path) -> None:
+def test_demo_on_own_videos_has_no_score(small_demo: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(networks, "available_architecture", lambda **_: "unet")
     (small_demo / "own").mkdir()
     write_video(small_demo / "own" / "holiday & co.mp4", render_scene(9, num_frames=6).frames)
     assert "j_mean" not in demo(str(small_demo / "demo"), videos=str(small_demo / "own"))

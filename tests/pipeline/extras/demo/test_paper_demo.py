@@ -81,7 +81,7 @@ def publish_at(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_rafts_weights_are_downloaded(server: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     publish_at(server, monkeypatch)
-    assert paper_flow(f"{tmp_path}/flow") == networks.FLOW_NETWORKS["raft_large"]
+    assert paper_flow(f"{tmp_path}/flow", are_rendered=True) == networks.FLOW_NETWORKS["raft_large"]
     (cached,) = (tmp_path / "hub/checkpoints").iterdir()
     assert cached.read_bytes() == WeightsServer.content
 
@@ -97,29 +97,30 @@ def test_a_failing_download_is_not_tried_again_and_dis_takes_over(
     publish_at(f"{server}/{fault}", monkeypatch)
     monkeypatch.setattr(weights, "IMPATIENT_SILENCE_S", 0.5)
     monkeypatch.setattr(weights, "RETRY_WAITS_S", (3600,))
-    assert paper_flow(f"{tmp_path}/flow").options[:2] == [
+    assert paper_flow(f"{tmp_path}/flow", are_rendered=True).options[:2] == [
         "estimate_flow.estimator=dis",
         "decode.short_side_px=240",
     ]
     assert "RAFT's weights could not be downloaded" in capsys.readouterr().err
     assert not [*(tmp_path / "hub/checkpoints").iterdir()]
+    assert paper_flow(f"{tmp_path}/flow", are_rendered=False) == networks.FLOW_NETWORKS["raft_large"]
 
 
 def test_a_begun_flow_keeps_its_network(rendered_flow: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(networks, "downloaded_checkpoint", Mock(side_effect=AssertionError))
-    assert paper_flow(rendered_flow) == networks.FLOW_NETWORKS["dis"]
+    assert paper_flow(rendered_flow, are_rendered=True) == networks.FLOW_NETWORKS["dis"]
 
 
 def test_a_missing_file_of_weights_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("GWM_RAFT_WEIGHTS", "/nowhere/raft.pth")
     with pytest.raises(GwmError, match=r"GWM_RAFT_WEIGHTS.*/nowhere/raft\.pth"):
-        paper_flow(f"{tmp_path}/flow")
+        paper_flow(f"{tmp_path}/flow", are_rendered=True)
 
 
 def test_without_dinov2_a_unet_is_trained(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("GWM_BACKBONE_WEIGHTS", raising=False)
     monkeypatch.setattr(networks, "published_dinov2", Mock(side_effect=OSError("no network")))
-    assert paper_segmenter(f"{tmp_path}/model") == networks.UNET
+    assert paper_segmenter(f"{tmp_path}/model", are_rendered=True) == networks.UNET
 
 
 def test_an_output_of_the_other_demo_goes_on_as_that(
@@ -229,7 +230,7 @@ def own_videos(
     monkeypatch.setitem(sys.modules, "gwm.engine.ray_start", Mock(own_ray=nullcontext))
     monkeypatch.setattr(paper, "_own_environment", nullcontext)
     monkeypatch.setattr(paper, "TRAINING_WORKERS", 1)
-    monkeypatch.setattr(paper, "paper_flow", lambda _: networks.Choice(description="DIS"))
+    monkeypatch.setattr(paper, "paper_flow", lambda *_, **__: networks.Choice(description="DIS"))
     monkeypatch.setattr(sample, "NUM_SAMPLED", 5)
     for seed, folder in enumerate(("first", "second")):
         Path(folder).mkdir()

@@ -45,7 +45,7 @@ from tests.helpers.guide_blocks import BLOCKS
 from tests.helpers.paths import TESTS
 from tests.helpers.servers import missing_download
 from tests.helpers.tiny_segmenter import served
-from tests.helpers.trainings import no_sam
+from tests.helpers.trainings import skip_sam
 
 pytestmark = pytest.mark.usefixtures("without_ray")
 
@@ -79,7 +79,7 @@ def folder(dinov2_weights: str, tmp_path_factory: pytest.TempPathFactory) -> Pat
         patch.setattr(
             examples, "FIT", replace(examples.FIT, num_composites=30, num_steps=70, min_scored_images=1)
         )
-        patch.setattr(examples, "load_sam", no_sam)
+        patch.setattr(examples, "load_sam", skip_sam)
         patch.setattr(naming, "NAMING", replace(naming.NAMING, crops_per_class=1, crop_patches=3))
         with pytest.MonkeyPatch.context() as in_float32:  # so that every CPU trains about the same model
             in_float32.setattr("gwm_model.networks.precision._cpu_has", lambda *_: False)
@@ -195,7 +195,7 @@ def test_one_chosen_class_keeps_its_number_and_a_region_makes_no_scene_unfamilia
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(examples, "FIT", replace(examples.FIT, num_composites=4, num_steps=2))
-    monkeypatch.setattr(examples, "load_sam", no_sam)
+    monkeypatch.setattr(examples, "load_sam", skip_sam)
     region = "decode.roi=0,0,40,0,40,144,0,144"
     shutil.copytree(
         folder / "inputs", tmp_path / "photos", ignore=shutil.ignore_patterns("[!abc].png", "*.mp4", "*.jpg")
@@ -320,7 +320,7 @@ def test_a_distillation_that_58b494cd_began_ends_with_the_light_network(
     for record in tmp_path.rglob("dataset.json"):
         record.write_text(record.read_text().replace("/distillation", str(tmp_path)))
     monkeypatch.setattr(examples, "FIT", replace(examples.FIT, num_composites=2, num_steps=2))
-    monkeypatch.setattr(examples, "load_sam", no_sam)
+    monkeypatch.setattr(examples, "load_sam", skip_sam)
     monkeypatch.chdir(tmp_path)
     assert run("distill", "photos", "detector", "examples=boxes.json", "num_steps=2") == 0
     assert gwm.load("detector").object_finder.detector.network.recipe == LIGHT

@@ -26,7 +26,7 @@ from tests.helpers.distillation import run, shapes, summary_of, write_shapes
 from tests.helpers.found_objects import scores_of
 from tests.helpers.guide_blocks import BLOCKS, EXAMPLES
 from tests.helpers.servers import missing_download
-from tests.helpers.trainings import no_sam
+from tests.helpers.trainings import no_sam, skip_sam
 
 pytestmark = pytest.mark.usefixtures("without_ray")
 
@@ -103,19 +103,21 @@ def test_a_run_that_dies_resumes_to_the_same_detector_and_needs_no_teacher(
     assert "use_teacher" in capsys.readouterr().err
 
 
-def test_one_image_without_sam_trains_with_warnings_and_the_steps_follow_its_area(
-    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_one_image_waits_for_sam_trains_with_a_warning_and_the_steps_follow_its_area(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(examples, "load_sam", no_sam)
     monkeypatch.setattr(training, "STEPS_WITHOUT_TEACHER", 1)
     monkeypatch.setattr(training, "USUAL_AREA_PX", 4000)
     (tmp_path / "boxes.json").write_text(json.dumps(write_shapes(tmp_path / "inputs", range(1))))
+    assert distill(tmp_path, tmp_path / "detector", *BRIEFLY[1:]) == 1
+    assert "only boxes need SAM 2" in capsys.readouterr().err
+    monkeypatch.setattr(examples, "load_sam", lambda *_: LeftHalves())
     assert distill(tmp_path, tmp_path / "detector", *BRIEFLY[1:]) == 0
     summary = summary_of(tmp_path / "detector")
     side_px = gwm.load(tmp_path / "detector").object_finder.pyramid.side_px
     assert summary["steps"] == round(side_px / 4000**0.5) > 1
     assert "9 objects in 1 image, which is too little to trust" in summary["warning"]
-    assert "ellipses" in summary["warning"]
     assert "left_out_examples" not in summary
 
 
@@ -164,7 +166,7 @@ def detector(folder: Path) -> Path:
     """A detector that has learned the discs and squares."""
     with pytest.MonkeyPatch.context() as patch, keeping_torch_settings():
         patch.setitem(sys.modules, "ray", None)
-        patch.setattr(examples, "load_sam", no_sam)
+        patch.setattr(examples, "load_sam", skip_sam)
         assert distill(folder, folder / "detector", "num_steps=120", "batch_size=4", "tracking.uri=none") == 0
     return folder / "detector"
 
