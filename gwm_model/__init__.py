@@ -13,8 +13,6 @@ import os
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from gwm_model.released import add_former_modules
-
 if TYPE_CHECKING:
     from gwm_model.detector.decoding.merging import objects_from_graph
     from gwm_model.flow.estimator import load_flow_estimator
@@ -70,7 +68,3 @@ def __getattr__(name: str) -> Any:
         if name in names:
             return getattr(import_module(f"{__name__}.{module}"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-
-
-add_former_modules(__name__)
-add_former_modules("gwm")  # which imports this package before any module of its own

@@ -77,7 +77,6 @@ PRINTED_BY: Mapping[str, tuple[str, ...]] = {
     "labels/truth/": (*LEARNERS, "evaluate"),
     "masks/": ("segment",),
     "media/": (*JOBS, "evaluate", "export"),
-    "released/": (),
     "report/": ("segment",),
     "report/training.py": ("train",),
     "resume/": ("prepare", "segment"),

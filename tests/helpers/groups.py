@@ -24,7 +24,6 @@ SLOW_GROUPS = {
         "pipeline/flow/test_own_network.py",
     ),
     "formats": (
-        "gwm_model/released/",
         "pipeline/commands/test_segment.py",
         "pipeline/flow/",
         "pipeline/formats/",

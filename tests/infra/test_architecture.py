@@ -40,7 +40,6 @@ REVIEWED = {
     PROJECT / "gwm_model/detector": "one module for each step from labels to objects",
     PROJECT / "gwm_model/detector/compact": "the same steps for the compact detector",
     PROJECT / "gwm_model/networks": "one module for each network or part of one",
-    PROJECT / "gwm_model/released/aliases.py": "one table of former names",
 }
 MAX_FUNCTION_LINES = 60
 MAX_ENTRIES_OF_GWM = 20
@@ -111,8 +110,7 @@ def test_only_one_module_names_the_columns_of_objects() -> None:
     columns = {*OBJECT_SCHEMA.names, *(f"gwm_{name}" for name in OBJECT_SCHEMA.names)}
     named = {}
     for path in SOURCES:
-        is_released = "released" in path.relative_to(PROJECT).parts
-        if is_released or not any(column in path.read_text() for column in columns):
+        if not any(column in path.read_text() for column in columns):
             continue
         names = words_in_code(path) & columns
         if path.parent == GWM / "extras/demo":

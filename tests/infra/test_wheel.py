@@ -55,7 +55,7 @@ def test_the_wheel_holds_the_packages_their_values_and_the_licence_and_nothing_e
     assert f"{about}/licenses/LICENSE" in names
     notice = ZipFile(wheel).read(f"{about}/licenses/NOTICE").decode()
     assert all(name in notice for name in names if name.endswith(".safetensors"))
-    assert {name.split("/")[0] for name in names} == {"gwm_model", "gwm", "pipeline", about, data}
+    assert {name.split("/")[0] for name in names} == {"gwm_model", "gwm", about, data}
     inside = {Path(name).suffix for name in names if about not in name}
     assert inside == {".py", ".yaml", ".typed", ".html", ".css", ".js", ".md", ".safetensors"}
     metadata = message_from_string(ZipFile(wheel).read(f"{about}/METADATA").decode())

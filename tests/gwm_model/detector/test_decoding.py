@@ -207,14 +207,3 @@ def test_suppression_in_parts_keeps_the_boxes_that_torchvision_keeps(
     monkeypatch.setattr(box_decoding, "VOTES_AT_ONCE", 100)
     expected = nms(torch.from_numpy(boxes).view(-1, 4), torch.from_numpy(weights), 0.3)
     assert box_decoding.suppress_votes(boxes, weights, np.arange(40 * 60), 0.3).tolist() == expected.tolist()
-
-
-def test_the_former_recipe_for_exported_graphs_still_works() -> None:
-    from gwm_model.postprocessing.instances import find_instances
-    from gwm_model.postprocessing.votes import HeadView as FormerView
-
-    objects = scene((400, 300, 150, 110))
-    view = perfect_cells(objects)
-    cells = np.stack([*view.distances, view.expected_iou, view.objectness, view.likeness])
-    (found,) = find_instances([FormerView(torch.from_numpy(cells))], SIZE, COLOURS[objects])
-    assert iou(found.whole_mask(SIZE), objects == 1) > 0.9

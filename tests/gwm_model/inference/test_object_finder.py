@@ -106,14 +106,12 @@ def test_what_fills_the_whole_photograph_is_no_object(
 
 
 def test_images_keep_their_shapes(unet: Segmenter) -> None:
-    """Each has about as many cells, and those of one shape pass the network together."""
+    """Each has about as many cells."""
     finder = ObjectFinder(segmenter=unet)
     shapes = [(48, 72), (720, 480), (300, 300), (480, 720), (900, 60)]
     sizes = [finder.inputs.for_image(*shape) for shape in shapes]
     assert sizes == [(32, 48), (48, 32), (32, 32), (32, 48), (80, 16)]
     guides = [np.zeros((*shape, 3), np.uint8) for shape in shapes]
-    batches = {tuple(batch.shape[2:]): numbers for numbers, batch in finder.alike(guides)}
-    assert batches == {(32, 48): [0, 3], (48, 32): [1], (32, 32): [2], (80, 16): [4]}
     assert [seen.regions.shape[1:] for seen in finder.predict(guides)] == sizes
 
 
@@ -183,7 +181,8 @@ def test_known_photographs_do_not_pass_the_network_again(monkeypatch: pytest.Mon
     guides = [np.asarray(render_scene(seed, num_frames=1).frames[0]) for seed in range(3)]
     finder = ObjectFinder(segmenter=segmenter, refine=RefineConfig(method="none"), precision="float32")
     expected, known = finder.predict(guides), {}
-    for _, batch in finder.alike(guides[:2]):
+    for guide in guides[:2]:
+        batch = torch.from_numpy(finder.resize(guide, still=True))[None]
         with torch.no_grad():
             said = segmenter.head.linear(joined(segmenter.features(segmenter.resize(batch))))
         known |= {digest_of(image.numpy()): logits for image, (logits,) in zip(batch, said, strict=True)}

@@ -6,8 +6,8 @@ import torch
 from torch.nn import functional as F
 
 from gwm_model.config import RefineConfig
+from gwm_model.inference.postprocess import NetworkOutput, postprocess
 from gwm_model.postprocessing.upsampling import CRF_SIDE_PX, crf_upsample, guided_upsample
-from gwm_model.released.wrappers import at_image_size
 
 needs_crf = pytest.mark.skipif(find_spec("pydensecrf") is None, reason="the extra crf is not installed")
 BOTH = [
@@ -86,5 +86,7 @@ def test_the_crf_mends_noise_and_zeros_and_refines_large_images_as_their_smaller
 
 def test_convention_upsampling_is_bilinear_between_pixel_centres():
     """The published code upsamples with align_corners False: the corner pixels of a doubled map keep their value."""
-    found = at_image_size(torch.tensor([[[[0.0, 1.0]]]]), (1, 4), [], RefineConfig(method="none"))
-    assert found.flatten().tolist() == [0.0, 0.25, 0.75, 1.0]
+    probability = torch.tensor([[0.0, 1.0]])
+    output = NetworkOutput(probability[None], torch.empty(0), probability)
+    found = postprocess(output, (1, 4), None, RefineConfig(method="none"))
+    assert found.probability.flatten().tolist() == [0.0, 0.25, 0.75, 1.0]

@@ -24,7 +24,7 @@ def environment(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     folder = tmp_path_factory.mktemp("completion")
     program, home = folder / "bin" / "gwm", folder / "home"
     program.parent.mkdir()
-    program.write_text(f'#!/bin/sh\nexec {sys.executable} -m pipeline "$@"\n')
+    program.write_text(f'#!/bin/sh\nexec {sys.executable} -m gwm "$@"\n')
     program.chmod(0o755)
     (home / "videos").mkdir(parents=True)
     (home / "clip.mp4").touch()

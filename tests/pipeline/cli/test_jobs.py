@@ -40,7 +40,7 @@ class Cluster:
         self.submit = ("submit", "prepare", *words)
 
     def gwm(self, *words: str, **environment: str) -> subprocess.CompletedProcess[str]:
-        command = [sys.executable, "-m", "pipeline", *words]
+        command = [sys.executable, "-m", "gwm", *words]
         variables = self.running.environment | environment
         return subprocess.run(
             command, capture_output=True, text=True, check=False, env=variables, timeout=300

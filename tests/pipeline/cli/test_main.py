@@ -55,8 +55,9 @@ def test_help_and_wrong_words_need_no_heavy_library() -> None:
 
 def test_a_python_without_gwms_packages_is_one_sentence() -> None:
     """As a job finds it on a machine whose `python` is not the one that Ray runs on."""
-    bare = [sys.executable, "-S", "-m", "pipeline", "prepare"]
-    done = subprocess.run(bare, capture_output=True, text=True, check=False, cwd=PROJECT)
+    bare = [sys.executable, "-S", "-m", "gwm", "prepare"]
+    source = {"PYTHONPATH": f"{PROJECT}:{PROJECT / 'pipeline'}"}
+    done = subprocess.run(bare, capture_output=True, text=True, check=False, env=source)
     assert done.returncode == 1
     (sentence,) = done.stderr.splitlines()
     assert sentence.startswith(f"gwm: {sys.executable} has no typer: put the environment")
@@ -173,7 +174,7 @@ def test_a_reader_that_has_seen_enough_gets_no_traceback(words: list[str]) -> No
     read, write = os.pipe()
     os.close(read)
     done = subprocess.run(
-        [sys.executable, "-m", "pipeline", *words],
+        [sys.executable, "-m", "gwm", *words],
         stdout=write,
         stderr=subprocess.PIPE,
         text=True,

@@ -48,7 +48,7 @@ ALLOWED = re.compile(
 """What a job asks for where nothing is missing; the last two would say that the album is a dataset or a model."""
 
 
-GWM = ("-m", "pipeline")
+GWM = ("-m", "gwm")
 ON_FRIDAY = ("-c", "from tests.pipeline.end_to_end.test_growing_bucket import on_friday; on_friday()")
 
 

@@ -1,19 +1,20 @@
 """What every stage relies on, whatever its work is, and what the planning stages have in common."""
 
 import pickle
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from types import SimpleNamespace
+from typing import Any
 
 import numpy as np
 import pytest
 
 from gwm.common.errors import GwmError, UnitError
+from gwm.engine.planning import Plan, attempted, in_runs
 from gwm.engine.stage import LastStage, Stage
 from gwm.formats.dataset import Dataset, unit_id
 from gwm.media.frames import FrameList
-from gwm.released import planned
-from gwm.resume.units import Clip, Failure, Outcome, Unit
+from gwm.resume.units import Clip, Failure, Outcome, Settled, Unit
 
 
 @dataclass(slots=True, kw_only=True)
@@ -150,17 +151,22 @@ def clips(count: int) -> tuple[list[Clip], list[Failure], np.ndarray]:
     return made, [], np.arange(count)
 
 
+def planned(plan: Callable[[], Plan[Any]], settled: Settled) -> Iterator[Any]:
+    """What a planning stage makes of VIDEO."""
+    return in_runs("plan", VIDEO, [attempted("plan", VIDEO, plan)], settled)
+
+
 def test_what_comes_first_of_an_input_counts_it():
     """Whether that is a unit to do, or the count of those that earlier runs have settled."""
     settled = {str(number): ("skipped", 1) for number in range(2, 7)}
-    (first, second), (count,) = planned("plan", VIDEO, lambda: clips(7), settled)
+    (first, second), (count,) = planned(lambda: clips(7), settled)
     assert [(clip.unit, clip.input_units) for clip in (first, second)] == [("0", 7), ("1", 0)]
     assert {(clip.keys, clip.video_units) for clip in (first, second)} == {(b"key", 7)}
     assert (count.status, count.num_units, count.num_errors) == ("skipped", 5, 5)
     assert (count.num_inputs, count.input_units) == (0, 0)
 
     settled |= {"0": ("quarantined", 0), "1": ("quarantined", 0)}
-    counts = [count for (count,) in planned("plan", VIDEO, lambda: clips(7), settled)]
+    counts = [count for (count,) in planned(lambda: clips(7), settled)]
     assert [(count.status, count.num_units) for count in counts] == [("skipped", 5), ("quarantined", 2)]
     assert [(count.num_inputs, count.input_units) for count in counts] == [(1, 7), (0, 0)]
 
@@ -169,9 +175,9 @@ def test_an_input_that_cannot_be_planned_is_one_failed_unit_and_a_bug_is_a_bug()
     def no_plan():
         raise UnitError("it has no frames")
 
-    ((failed,),) = planned("plan", VIDEO, no_plan, {})
+    ((failed,),) = planned(no_plan, {})
     assert isinstance(failed, Failure)
     assert (failed.unit.unit, failed.stage, failed.unit.input_units) == ("v", "plan", 1)
     assert (failed.unit.keys, failed.unit.video_units) == (b"key", 1)
     with pytest.raises(ZeroDivisionError):
-        list(planned("plan", VIDEO, lambda: 1 / 0, {}))
+        list(planned(lambda: 1 / 0, {}))

@@ -13,7 +13,7 @@ import pytest
 
 from gwm.common.errors import GwmError
 from gwm.formats.dataset import Dataset, unit_id
-from gwm.formats.flow_reader import FlowDataset, FrameReader, open_flow_dataset
+from gwm.formats.flow_reader import FlowDataset, FrameReader, open_flow_dataset, steps_for
 from gwm.formats.flow_record import decode_flow, stored_integers
 from gwm.formats.manifest import ShardEntry
 from gwm.formats.shard_index import ShardIndex
@@ -66,7 +66,7 @@ def test_by_video_each_video_is_drawn_equally_often_and_its_frames_too() -> None
 
 
 def test_training_takes_a_step_for_each_frame_within_bounds() -> None:
-    assert [index_of([half, half]).steps_needed() for half in (50, 1500, 10**6)] == [800, 3000, 20_000]
+    assert [steps_for(num_frames) for num_frames in (100, 3000, 2 * 10**6)] == [800, 3000, 20_000]
 
 
 def test_frames_are_the_rows_of_the_shards(stages, make_video) -> None:

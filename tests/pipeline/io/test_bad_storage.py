@@ -152,7 +152,7 @@ def test_a_web_server_that_is_away_fails_its_own_files_alone(monkeypatch: pytest
 def prepare(root: str, endpoint: str) -> subprocess.CompletedProcess[str]:
     """Prepares the videos below `root` in a process of its own, whose S3 server is at `endpoint`."""
     words = [f"videos={root}/videos", f"output={root}/flow", "estimate_flow.estimator=dis", *WORDS["prepare"]]
-    command = [sys.executable, "-m", "pipeline", "prepare", *words]
+    command = [sys.executable, "-m", "gwm", "prepare", *words]
     environment = os.environ | {"AWS_ENDPOINT_URL": endpoint}
     return subprocess.run(command, capture_output=True, text=True, check=False, env=environment, timeout=570)
 

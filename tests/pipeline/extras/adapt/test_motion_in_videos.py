@@ -26,8 +26,8 @@ from gwm.inputs.sources import find_videos
 from gwm.resume.verify import verify
 from gwm.training.job import TrainingPlan
 from gwm_model.config import BackboneConfig, SegmenterConfig
+from gwm_model.inference import postprocess
 from gwm_model.networks.segmenter import build_segmenter, save_segmenter
-from gwm_model.postprocessing import postprocess
 
 
 @pytest.fixture(autouse=True)

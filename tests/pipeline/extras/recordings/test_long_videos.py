@@ -33,7 +33,7 @@ from gwm.roi import RegionsOfInterest
 from gwm.training.batches import Share
 from gwm_model.config import ObjectiveConfig
 from gwm_model.extras.cameras import distillation
-from gwm_model.postprocessing import postprocess
+from gwm_model.inference import postprocess
 from tests.helpers.paths import TESTS
 from tests.helpers.white_objects import (
     SCENERY,
