@@ -25,7 +25,7 @@ from gwm.masks.image_files import FileWriter
 from gwm.masks.job import own_model, tidy_output, write_masks
 from gwm.masks.merging import record_merging
 from gwm.report.masks import write_segment_report
-from gwm.resume.shared_names import reserve_own_folder, separate_names
+from gwm.resume.shared_names import reserve_own_folder
 
 
 @marks_output
@@ -49,8 +49,6 @@ def segment_with_model(
     inputs = plan.inputs
     videos = videos or VideoSteps(run, plan.config, inputs)
     registration = registration or {}
-    if job.config.write_files or job.config.cutouts:
-        separate_names(job.output.url)
     job = job.begin(inputs.root, plan.kept_types)
     reserve_own_folder(job.output, inputs.spec, inputs)
     plan.roi.keep_in(job.output)

@@ -20,6 +20,7 @@ from gwm.extras.recordings.students.job import trains_per_camera
 from gwm.extras.recordings.tracks.job import workload_with_tracking
 from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
+from gwm.formats.job_states import recorded_states
 from gwm.formats.model import Model, check_finder, check_refinement
 from gwm.formats.record import read_record
 from gwm.formats.side_files import SIDE_FILES
@@ -84,10 +85,11 @@ def plan_segment(config: SegmentConfig, inputs: JobInputs | None = None) -> Segm
     roi = RegionsOfInterest.given(config.decode)
     roi.check(inputs, config.decode, config.output)
     existing = Dataset.found(config.output)
+    has_begun = existing is None and any(job.has_begun for job in recorded_states(config.output))
     if existing is None:
-        ownership.check_output(config.output, SIDE_FILES)
+        ownership.check_output(config.output, SIDE_FILES, has_begun=has_begun)
     if config.makes_model:
-        ownership.check_output(own_model(config), ADAPTATION)
+        ownership.check_output(own_model(config), ADAPTATION, has_begun=has_begun)
     examples_sha256 = read_examples(config).digest
     _check_examples_apply(config, inputs, existing, examples_sha256)
     contents = _identifying_values(config, inputs, existing, examples_sha256)

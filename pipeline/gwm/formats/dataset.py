@@ -113,7 +113,7 @@ class Dataset:
         check_writable(url)
         encoded = encode_record(kind, values, schema_version, root, kept_types)
         found = new = parse_record(encoded)
-        if not ownership.create_record(storage.absolute(url), encoded):
+        if not ownership.create_file(storage.absolute(url), ownership.RECORD, encoded):
             found = read_record(url) or new
         found.check_same(new, url)
         if new.inputs and not found.has_other_inputs and not found.is_made_of(new.inputs):

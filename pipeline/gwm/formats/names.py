@@ -3,31 +3,29 @@
 import hashlib
 import posixpath
 import re
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from io import BytesIO
 from itertools import groupby, product
 from pathlib import PurePosixPath
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from PIL import Image
 
-from gwm.common.console import printable, say, say_once
+from gwm.common.console import printable, say
 from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
-from gwm.formats.ownership import legacy, seals
+from gwm.formats.ownership import seals
 from gwm.formats.plain_names import plain_names, split_ups
 from gwm.formats.record import Naming
 from gwm.inputs.kinds import IMAGE_SUFFIXES, VIDEO_SUFFIXES, Source, is_web
 from gwm.io import storage
-from gwm.media.images import Mask
-from gwm.media.pictures import encode_mask_png, text_chunk, with_chunks
+from gwm.media.pictures import text_chunk, with_chunks
 
 T = TypeVar("T")
 
-MAX_NAME_BYTES, MAX_RELEASED_BYTES = 245, 200
+MAX_NAME_BYTES = 245
 """The maximum length of a path component. File systems allow 255 bytes, including the suffixes that gwm adds."""
 DIGEST_MARK = "~"
 HIDDEN = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff\\]")
@@ -40,17 +38,13 @@ VIDEO_OUTPUTS = (".mp4", ".mov", ".webm")
 """The suffixes of outputs for videos. All other suffixes belong to outputs for images."""
 CUTOUTS = "cutouts"
 """The folder of a mask dataset that holds the cut-out objects."""
-OWN_FOLDERS = frozenset(("shards", "quarantine", "model", "models"))
+OWN_FOLDERS = frozenset(("shards", "quarantine", "model", "models", CUTOUTS))
 """Reserved folder names in a mask dataset. Files for inputs in folders with these names go below `~files/`."""
 SOURCE = "Source"
 """The PNG text keyword that names a mask's source image, for file names that are ambiguous."""
-OLDER_CUTOUTS = (
-    "gwm: {} keeps the cut-outs that an earlier version made of images that have since changed or gone, because gwm "
-    "cannot tell whether you have edited them: delete those that you do not want."
-)
 
 
-def safe_key(name: str, *, is_folder: bool = False, as_released: bool = False) -> str:
+def safe_key(name: str, *, is_folder: bool = False) -> str:
     """Turns an input's name into a relative path that cannot escape its folder, collide with another or be too long.
 
     A plain name is unchanged. Any other is sanitised and put in a folder that is named after its hash.
@@ -58,7 +52,7 @@ def safe_key(name: str, *, is_folder: bool = False, as_released: bool = False) -
     *folders, last = parts = name.split("/")
     files = [] if is_folder else [last]
     folders = folders if files else parts
-    is_plain = all(_is_plain(part, as_released=as_released) for part in parts)
+    is_plain = all(map(_is_plain, parts))
     if is_plain and not any(part.endswith(WRITTEN) for part in folders):
         return name
     own = hashlib.sha256(name.encode(errors="surrogateescape")).hexdigest()[:32]
@@ -66,13 +60,11 @@ def safe_key(name: str, *, is_folder: bool = False, as_released: bool = False) -
     return "/".join([f"{DIGEST_MARK}{own}", *shown[-2:]])
 
 
-def _is_plain(part: str, *, as_released: bool) -> bool:
+def _is_plain(part: str) -> bool:
     """Whether a path component can be written as it is, and has no hidden characters."""
     num_bytes = len(part.encode(errors="surrogateescape"))
     if part.startswith(storage.TEMPORARY_PREFIX) or part.strip(".") == "" or HIDDEN.search(part):
         return False
-    if as_released:
-        return num_bytes <= MAX_RELEASED_BYTES and not part.startswith(DIGEST_MARK) and part.isprintable()
     return num_bytes <= MAX_NAME_BYTES and not re.fullmatch(rf"{DIGEST_MARK}([0-9a-f]{{32}}|files)", part)
 
 
@@ -99,12 +91,11 @@ def file_url(
 
     It is named after the input: `holiday.mp4`, or `photo.png` for `photo.jpg`. Other suffixes stay in the name, and an
     image without one gets `.image`, so that two inputs never share a file. `naming="stem"` drops the suffix if no other
-    image has that stem (`is_alone`). `source` is the path that `PlainNames.path_of` gives the input; for an input's
-    own name, this returns the URL that earlier versions used.
+    image has that stem (`is_alone`). `source` is the path that `PlainNames.path_of` gives the input.
     """
-    key = safe_key(split_ups(source)[1], as_released=naming == "released")
+    key = safe_key(split_ups(source)[1])
     stem, ending = posixpath.splitext(key)
-    is_double = naming != "released" and posixpath.splitext(stem)[1].lower() in SUFFIXES
+    is_double = posixpath.splitext(stem)[1].lower() in SUFFIXES
     is_bare, by_stem = ending.lower() not in IMAGE_SUFFIXES, naming == "stem" and is_alone
     if suffix in VIDEO_OUTPUTS:
         key = key if ending.lower() == suffix and not is_double else f"{key}{suffix}"
@@ -113,8 +104,7 @@ def file_url(
     else:
         goes = by_stem or (ending == ".jpg" and naming != "stem")
         key = f"{stem if goes and not is_double else key}{suffix}"
-    own = OWN_FOLDERS if naming == "released" else OWN_FOLDERS | {CUTOUTS}
-    return storage.join(output, *([f"{DIGEST_MARK}files"] if key.split("/")[0] in own else []), key)
+    return storage.join(output, *([f"{DIGEST_MARK}files"] if key.split("/")[0] in OWN_FOLDERS else []), key)
 
 
 def video_url(video: Source, output: str, naming: Naming, suffix: str = ".mp4", *, path: str = "") -> str:
@@ -123,7 +113,7 @@ def video_url(video: Source, output: str, naming: Naming, suffix: str = ".mp4", 
     The frame folder `walk/` gets `walk.video.mp4` if `walk.mp4` exists, and `walk.video.mov` also if `walk.mov` does.
     """
     is_bare = posixpath.splitext(video.name)[1].lower() not in VIDEO_SUFFIXES
-    may_be_second = is_bare and naming != "released" and not is_web(video.url)
+    may_be_second = is_bare and not is_web(video.url)
     is_second = may_be_second and any(storage.exists(f"{video.url}{each}") for each in {".mp4", suffix})
     return file_url((path or video.name) + ".video" * is_second, output, suffix, naming)
 
@@ -146,11 +136,6 @@ def namesakes(photographs: Iterable[T], source_of: Callable[[T], str]) -> Iterat
     """
     for _, group in groupby(photographs, lambda each: posixpath.splitext(source_of(each))[0]):
         yield list(group)
-
-
-def write_mask(source: str, mask: Mask, output: str, naming: Naming) -> None:
-    """Writes an image's mask as a PNG with the values 0 and 255, named after the image."""
-    write_png(source, encode_mask_png(mask), output, naming)
 
 
 def write_png(
@@ -177,16 +162,9 @@ def write_png(
             return
         url = file_url(named_after, folder, ".png", naming, is_alone=owner(url) == source)
         is_free = False
-    path = storage.relative(url, output)
-
-    def is_unedited(url: str) -> bool:
-        content = storage.read_bytes(url)
-        if seals.is_sealed(content, path):
-            return True
-        return ownership.is_older_output(output) and (content == png or _names_its_source(source, url))
-
+    proof = ownership.proven if is_free else partial(is_own_png, output)
     try:
-        ownership.write_bytes(url, seals.sealed(png, path), ownership.proven if is_free else is_unedited)
+        ownership.write_bytes(url, seals.sealed(png, storage.relative(url, output)), proof)
     except ownership.InTheWayError:
         say(
             f"gwm: {printable(url)} stays as it is, because gwm cannot recognise it as its own: to get gwm's file for "
@@ -206,19 +184,9 @@ def owner(url: str) -> str:
     return ""
 
 
-def may_be_own_png(output: str, naming: Naming, url: str) -> bool:
-    """Whether a PNG has this output's seal or, in an older output, is encoded as its PNGs were."""
-    content = storage.read_bytes(url)
-    if seals.is_sealed(content, storage.relative(url, output)):
-        return True
-    return ownership.is_older_output(output) and legacy.may_be_own_png(naming, content)
-
-
-def _names_its_source(source: str, url: str) -> bool:
-    """Whether an older PNG records this image as its source, and has not been saved by another program since."""
-    content = storage.read_bytes(url)
-    is_older = seals.KEYWORD.encode() not in content
-    return is_older and owner(url) == source and legacy.is_encoded_as_by_gwm(content)
+def is_own_png(output: str, url: str) -> bool:
+    """Whether a PNG has this output's seal, and so is as gwm wrote it."""
+    return seals.is_sealed(storage.read_bytes(url), storage.relative(url, output))
 
 
 def delete_video(output: str, url: str) -> None:
@@ -226,25 +194,21 @@ def delete_video(output: str, url: str) -> None:
     ownership.delete_file(output, storage.relative(url, output))
 
 
-def delete_files(source: str, output: str, naming: Naming, *, is_video: bool) -> None:
-    """Deletes an input's mask, overlay and cut-out files. Another video's overlay may go too; it is redrawn."""
-    masks = Dataset.found(output) or Dataset(url=storage.absolute(output), naming=naming)
-    if is_video:
-        path = plain_names(masks).path_of(source)
-        for folder, suffix in ((output, ".mp4"), (storage.join(output, CUTOUTS), ".mov")):
-            for name in (path, f"{path}.video"):
-                delete_video(output, file_url(name, folder, suffix, naming))
-        return
-    delete_image_files([source], masks, [entry.unit for entry in masks.table() if not entry.is_video])
+def delete_video_files(source: str, masks: Dataset) -> None:
+    """Deletes a video's overlay and cut-out. Another video's overlay may go too; it is redrawn."""
+    path = plain_names(masks).path_of(source)
+    for folder, suffix in ((masks.url, ".mp4"), (storage.join(masks.url, CUTOUTS), ".mov")):
+        for name in (path, f"{path}.video"):
+            delete_video(masks.url, file_url(name, folder, suffix, masks.naming))
 
 
-def delete_image_files(sources: Iterable[str], masks: Dataset, units: Iterable[str]) -> None:
-    """Deletes the PNG masks and cut-outs of still images, whose rows are in the shards of `units`.
+def delete_image_files(sources: Iterable[str], masks: Dataset) -> None:
+    """Deletes the PNG masks and cut-outs of still images.
 
     A file that was edited or put there by the user stays. A folder without any files costs only one request.
     """
     is_folder, table = cache(storage.is_folder), cache(lambda: plain_names(masks))
-    source_of: dict[str, str] = {}
+    candidates: set[str] = set()
     for source, folder in product(sources, (masks.url, storage.join(masks.url, CUTOUTS))):
         urls = [
             file_url(table().path_of(source), folder, ".png", masks.naming, is_alone=is_alone)
@@ -253,34 +217,5 @@ def delete_image_files(sources: Iterable[str], masks: Dataset, units: Iterable[s
         if not is_folder(posixpath.dirname(urls[0])):
             continue
         is_taken = masks.naming == "stem" and storage.exists(urls[0]) and owner(urls[0]) != source
-        source_of |= dict.fromkeys(urls[1:] if is_taken else urls, source)
-    existing = storage.existing(source_of)
-    is_older = bool(existing) and ownership.is_older_output(masks.url)
-    rows = _mask_rows(masks, units, {source_of[url] for url in existing}) if is_older else {}
-
-    def is_unedited(url: str) -> bool:
-        path = storage.relative(url, masks.url)
-        content = storage.read_bytes(url)
-        if seals.is_sealed(content, path):
-            return True
-        if not is_older:
-            return False
-        source = source_of[url]
-        if _names_its_source(source, url):
-            return True
-        if path.startswith(f"{CUTOUTS}/") and not source.startswith(f"{CUTOUTS}/"):
-            say_once(OLDER_CUTOUTS.format(storage.join(masks.url, CUTOUTS)))
-            return False
-        return any(legacy.shows_mask(content, row) for row in rows.get(source, ()))
-
-    ownership.delete_all(existing, is_unedited)
-
-
-def _mask_rows(masks: Dataset, units: Iterable[str], sources: set[str]) -> dict[str, list[dict[str, Any]]]:
-    """Reads the masks of these images from the shards of `units`."""
-    rows = defaultdict(list)
-    for unit in filter(masks.is_done, units):
-        for row in masks.read_shard(unit, ["source", "height_px", "width_px", "mask_rle"]).to_pylist():
-            if row["source"] in sources and row["mask_rle"] is not None:
-                rows[row["source"]].append(row)
-    return rows
+        candidates.update(urls[1:] if is_taken else urls)
+    ownership.delete_all(storage.existing(candidates), partial(is_own_png, masks.url))

@@ -22,7 +22,7 @@ from gwm.common.errors import GwmError, parsing
 from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import READERS, ShardEntry, name_digest
-from gwm.formats.names import delete_files, delete_video, overlay_url
+from gwm.formats.names import delete_video, delete_video_files, overlay_url
 from gwm.formats.validation import keep_videos
 from gwm.inputs.kinds import Source
 from gwm.io import storage
@@ -146,7 +146,7 @@ class SideFiles:
         """Deletes the overlays, tracks and other side files of these shards' videos. Call it before deleting shards."""
         names, versions = {e.source for e in entries}, {(e.source, e.keys.hex()) for e in entries}
         for name in names:
-            delete_files(name, self._output.url, self._output.naming, is_video=True)
+            delete_video_files(name, self._output)
             ownership.delete_all(self._by_hash.pop(name_digest(name), ()), ownership.proven)
         self.remove_students(lambda _, record: (record.source, record.keys) in versions)
         keep_videos(self._output.url, lambda name: name not in names)

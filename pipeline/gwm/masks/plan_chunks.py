@@ -140,7 +140,7 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
             return
         for entry in unplanned:
             if not entry.is_video:
-                delete_image_files(self._output.photographs_in(entry), self._output, [entry.unit])
+                delete_image_files(self._output.photographs_in(entry), self._output)
         self._output.remove(dict.fromkeys(entry.unit for entry in unplanned))
 
     def _plans_as_begun(self, source: Source, whole: Unit, begun: Sequence[ShardEntry]) -> list[Plan[Chunk]]:

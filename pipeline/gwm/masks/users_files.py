@@ -7,7 +7,7 @@ from functools import partial
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.formats import ownership
-from gwm.formats.names import CUTOUTS, file_url, may_be_own_png, video_url
+from gwm.formats.names import CUTOUTS, file_url, is_own_png, video_url
 from gwm.formats.ownership.files import is_own
 from gwm.formats.plain_names import PlainNames, plain_names
 from gwm.formats.record import Naming, read_record
@@ -22,9 +22,8 @@ SUFFIXES = (".png", ".mp4", ".mov")
 def check_files_of_inputs(job: Job[SegmentConfig], inputs: JobInputs) -> None:
     """Raises InTheWayError if a user's file has the name of a mask, overlay or cut-out that the job would write.
 
-    Two cases are left until the job reaches the file, which is then kept and named. One is a very large output. The
-    other is a PNG without a seal that an interrupted run of an earlier version may have written. The files of finished
-    inputs are not read.
+    In a very large output, such a file is left until the job reaches it, and is then kept and named. The files of
+    finished inputs are not read.
     """
     output = job.output.url
     folders = _result_folders(job)
@@ -43,7 +42,7 @@ def check_files_of_inputs(job: Job[SegmentConfig], inputs: JobInputs) -> None:
         for url in _existing_files_of(source, names.path_of(source.name), folders, naming, existing):
             if record is None or url == source.url:
                 raise ownership.InTheWayError(url)
-            if not finished.knows(source.name) and not _may_be_from_earlier_run(output, naming, url):
+            if not finished.knows(source.name) and not _may_be_from_earlier_run(output, url):
                 raise ownership.InTheWayError(url)
 
 
@@ -57,10 +56,10 @@ def _result_folders(job: Job[SegmentConfig]) -> dict[str, str]:
     return folders
 
 
-def _may_be_from_earlier_run(output: str, naming: Naming, url: str) -> bool:
+def _may_be_from_earlier_run(output: str, url: str) -> bool:
     """Returns whether an interrupted run of this output may have written a PNG or a video."""
     if url.endswith(".png"):
-        return is_own(url, partial(may_be_own_png, output, naming))
+        return is_own(url, partial(is_own_png, output))
     return ownership.owns(output, storage.relative(url, output))
 
 

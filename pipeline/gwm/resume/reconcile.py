@@ -13,6 +13,7 @@ from gwm.config import PrepareConfig, SegmentConfig
 from gwm.formats.dataset import Dataset
 from gwm.formats.input_index import Manifest
 from gwm.formats.manifest import name_hash
+from gwm.formats.names import delete_image_files
 from gwm.inputs.kinds import Source
 from gwm.inputs.still_images import StillImages
 from gwm.resume.corrections import correct_rows
@@ -158,7 +159,7 @@ class Reconciler:
             self._removals.schedule_result(name, missing.entry)
         is_image_chunk = not missing.entry.video_units
         if is_image_chunk:
-            self._removals.delete_image_files_now(gone_names, missing.entry)
+            delete_image_files(gone_names, self._output)
 
     def update_output(self) -> None:
         """Writes corrected keys and `keep_columns` into the shards, and deletes the scheduled results if allowed."""

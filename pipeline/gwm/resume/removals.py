@@ -1,7 +1,5 @@
 """Deletes outdated results from an output: their rows in the shards, and the files that were made from them."""
 
-from collections.abc import Collection
-
 from gwm.formats.dataset import Dataset
 from gwm.formats.input_index import Manifest
 from gwm.formats.manifest import ShardEntry, name_hash
@@ -34,10 +32,6 @@ class Removals:
         """Schedules the deletion of the PNG mask and the cut-out of an image whose row is scheduled too."""
         self._image_files.append(name)
 
-    def delete_image_files_now(self, names: Collection[str], entry: ShardEntry) -> None:
-        """Deletes the PNG masks and cut-outs of some images of a unit, without waiting for `delete_scheduled`."""
-        delete_image_files(names, self._output, [entry.unit])
-
     def delete_scheduled(self) -> None:
         """Deletes the scheduled results. Files go before rows, so that a rerun finds what a kill has left."""
         if not self._whole_units and not self._image_rows:
@@ -57,9 +51,9 @@ class Removals:
         archive_chunks = [entry for entry in self._whole_units if not entry.is_video]
         if video_clips:
             self._side_files.remove(video_clips)
-        delete_image_files(self._image_files, self._output, list(self._image_rows))
+        delete_image_files(self._image_files, self._output)
         for entry in archive_chunks:
-            self.delete_image_files_now(self._output.photographs_in(entry), entry)
+            delete_image_files(self._output.photographs_in(entry), self._output)
 
     def _delete_rows(self) -> None:
         """Deletes the scheduled units, and rewrites the shards of images without the scheduled rows."""

@@ -10,7 +10,7 @@ from typing import Literal
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from gwm.common.console import Progress, print_result, printable
+from gwm.common.console import Progress, print_result
 from gwm.common.errors import GwmError
 from gwm.formats import layouts, manifest, ownership
 from gwm.formats.dataset import Dataset
@@ -19,7 +19,6 @@ from gwm.formats.manifest import READERS, ShardEntry, is_unit, shard_entry, unit
 from gwm.formats.side_files import PATHS, SIDE_FILES, SideFiles
 from gwm.io import storage
 from gwm.io.listing import in_order
-from gwm.resume.shared_names import OlderNames, older_names
 from gwm_model.errors import first_line
 
 COMMANDS = {"flow": "gwm prepare", "masks": "gwm segment"}
@@ -32,8 +31,6 @@ OURS = re.compile(
     rf"|to_correct\.txt|(object-limit|unfamiliar-images)/[^/]+|chunk-sizes/\d+|(validation|regions)\.json|{PATHS.pattern}"
 )
 """Paths that gwm writes into a dataset."""
-NAMED_SUFFIXES = (".png", ".mp4", ".mov")
-"""The suffixes of the files that are named after inputs."""
 ABANDONED_AFTER_S = 600.0
 """A temporary file older than this is abandoned: writing one takes only seconds."""
 QUARANTINE_KEYS = frozenset({"unit", "source", "stage", "reason", "traceback", "attempts", "inputs"})
@@ -46,7 +43,7 @@ class Problem:
 
     url: str
     reason: str
-    remedy: Literal["remove", "rewrite the manifest", "separate the names", "none"] = "none"
+    remedy: Literal["remove", "rewrite the manifest", "none"] = "none"
     """What a repair does. It removes only gwm's own bad files, which a rerun writes again or nothing needs."""
 
 
@@ -63,15 +60,10 @@ def verify(url: str, *, repair: bool = False) -> list[str]:
     problems.extend(_repeated_inputs(dataset, entries, command))
     problems.extend(_bad_failure_reports(dataset))
     problems.extend(_bad_side_files(dataset, entries))
-    has_named_files = any(url.endswith(NAMED_SUFFIXES) for url in storage.list_files(dataset.url))
-    older = older_names(dataset) if has_named_files else None
-    problems.extend(_overwritten_files(older) if older else ())
     problems.extend(_foreign_files(dataset))
     problems.extend(_abandoned_files(dataset))
     for problem in problems:
         print_result(f"{problem.url}: {problem.reason}\n")
-    if repair and older:
-        older.separate()
     if repair:
         problems = _remove_bad_files(dataset, problems)
     if repair or not problems:
@@ -248,13 +240,6 @@ def _bad_side_files(dataset: Dataset, entries: Sequence[ShardEntry]) -> Iterator
     names_with_shards = {entry.source for entry in entries}
     for url, reason in SideFiles(dataset).problems(names_with_shards):
         yield Problem(url, reason, "remove")
-
-
-def _overwritten_files(older: OlderNames) -> Iterator[Problem]:
-    """Yields a `Problem` for each mask, cut-out or overlay that an earlier version wrote for several inputs."""
-    for clash in older.clashes():
-        reason = f"overwritten: an earlier version gave this name to {printable(' and '.join(clash.inputs))}"
-        yield from (Problem(url, reason, "separate the names") for url in older.files_of(clash))
 
 
 def _foreign_files(dataset: Dataset) -> Iterator[Problem]:

@@ -2,8 +2,10 @@ import cv2
 import numpy as np
 import pytest
 
-from gwm.formats.names import delete_files, file_url, safe_key, write_mask
+from gwm.formats.dataset import Dataset
+from gwm.formats.names import delete_image_files, file_url, safe_key, write_png
 from gwm.io import storage
+from gwm.media.pictures import encode_mask_png
 
 OF_EVERY_LANGUAGE = [
     "Screenshot 2024-01-01 at 3.15.22\N{NARROW NO-BREAK SPACE}PM.png",
@@ -22,11 +24,6 @@ def test_a_plain_name_is_its_own_key(name):
     assert safe_key(name) == name
 
 
-@pytest.mark.parametrize("name", OF_EVERY_LANGUAGE)
-def test_the_released_version_has_hidden_some_names_and_its_datasets_go_on_so(name):
-    assert file_url(name, "out", ".png", "released").startswith("out/~")
-
-
 def test_no_two_inputs_share_a_file():
     photographs = [
         "a.jpg",
@@ -43,7 +40,6 @@ def test_no_two_inputs_share_a_file():
     videos = ["b.mp4", "b.mov", "b.mov.mp4", "b.mov.mp4.mp4", "b.MP4", "b.mp4.mov", "c"]
     for names, suffix in ((photographs, ".png"), (videos, ".mp4")):
         assert len({file_url(name, "out", suffix) for name in names}) == len(names)
-    assert file_url("a.png.jpg", "out", ".png", "released") == file_url("a.png", "out", ".png")
 
 
 def test_masks_that_are_called_by_the_stem_share_no_file_either(tmp_path):
@@ -51,7 +47,7 @@ def test_masks_that_are_called_by_the_stem_share_no_file_either(tmp_path):
     sources = ["DSC_1.JPG", "DSC_1.HEIC", "DSC_1.jpg", "DSC_2.webp", "DSC_1.JPG.png", "DSC_1"]
     masks = [np.arange(12).reshape(3, 4) == number for number in range(len(sources))]
     for number in (0, 1, 2, 0, 3, 4, 5, 1):
-        write_mask(sources[number], masks[number], str(tmp_path), "stem")
+        write_png(sources[number], encode_mask_png(masks[number]), str(tmp_path), "stem")
     files = [
         "DSC_1.png",
         "DSC_1.HEIC.png",
@@ -63,9 +59,9 @@ def test_masks_that_are_called_by_the_stem_share_no_file_either(tmp_path):
     assert {path.name for path in tmp_path.iterdir()} == {*files}
     for file, mask in zip(files, masks, strict=True):
         assert np.array_equal(cv2.imread(str(tmp_path / file), cv2.IMREAD_UNCHANGED), mask * 255)
-    write_mask("DSC_1.JPG", masks[4], str(tmp_path), "stem")  # the photograph was replaced
+    write_png("DSC_1.JPG", encode_mask_png(masks[4]), str(tmp_path), "stem")  # the photograph was replaced
     assert np.array_equal(cv2.imread(str(tmp_path / "DSC_1.png"), cv2.IMREAD_UNCHANGED), masks[4] * 255)
-    delete_files("DSC_1.HEIC", str(tmp_path), "stem", is_video=False)
+    delete_image_files(["DSC_1.HEIC"], Dataset(url=str(tmp_path), naming="stem"))
     assert {path.name for path in tmp_path.iterdir()} == {*files} - {"DSC_1.HEIC.png"}
 
 

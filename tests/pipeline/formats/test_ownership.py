@@ -18,7 +18,7 @@ from gwm.cli.main import main
 from gwm.common.torch_setup import keeping_torch_settings
 from gwm.extras.export.single_file import open_single_file
 from gwm.formats import ownership
-from gwm.formats.ownership import legacy, receipts
+from gwm.formats.ownership import receipts
 from gwm.io import storage
 from gwm.io.s3_listing import S3Listing
 from tests.helpers.fault_proxy import Faults, fault_proxy
@@ -32,7 +32,7 @@ from tests.helpers.users_files import (
 
 pytestmark = pytest.mark.usefixtures("without_ray")
 
-RELEASED = TESTS / "released/55b0ec29"
+PHOTOS = TESTS / "released/55b0ec29/photos"
 ALSO_LISTED = {"quarantine", "skipped", "labels", "instances", "models/initial", "report", "tracks"}
 """Folders that commands look into, even if a run writes nothing there."""
 
@@ -118,18 +118,16 @@ def with_imagemagick(file: Path) -> None:
     subprocess.run(["mogrify", "-fill", "gray", "-draw", "point 0,0", file], check=True)
 
 
-@pytest.fixture(params=["current", "55b0ec29"])
-def segment_again(request: pytest.FixtureRequest, tmp_path: Path) -> Callable[..., int]:
+@pytest.fixture
+def segment_again(tmp_path: Path) -> Callable[..., int]:
     """Reruns a finished job from `photos` into `masks`, with cut-outs and objects."""
-    shutil.copytree(RELEASED, tmp_path, dirs_exist_ok=True)
+    shutil.copytree(PHOTOS, tmp_path / "photos")
     options = f"model={TESTS}/released/fb2ae98/model", "cutouts=true", "write_objects=true"
 
     def run(*more: str) -> int:
         return gwm("segment", tmp_path / "photos", tmp_path / "masks", *options, *more)
 
-    if request.param == "current":
-        shutil.rmtree(tmp_path / "masks")
-        assert run() == 0
+    assert run() == 0
     return run
 
 
@@ -147,7 +145,7 @@ def test_an_edited_png_outlives_a_prune(
     assert segment_again("prune=true") == 0
     assert [file.read_bytes() for file in edited] == contents
     assert not (masks / "b.png").exists()
-    assert (masks / "cutouts/b.png").exists() == ownership.is_older_output(str(masks))
+    assert not (masks / "cutouts/b.png").exists()
 
 
 def test_by_products_never_stop_a_job(segment_again: Callable[..., int], tmp_path: Path, capsys: Any) -> None:
@@ -220,21 +218,16 @@ def test_simultaneous_jobs_never_take_each_others_file_for_the_users(tmp_path: P
 
 
 def test_a_file_of_another_output_is_not_owned(inputs: Path, tmp_path: Path) -> None:
-    ownership.create_record(str(tmp_path), b"{}")
     shutil.copy(inputs / "masks/summary.json", tmp_path)
     assert not ownership.owns(str(tmp_path), "summary.json")
 
 
-def test_an_older_overlay_is_recognised_behind_a_long_index(
-    project_of: Callable[..., Project], tmp_path: Path
-) -> None:
-    assert project_of("segment").run(str(tmp_path))[0] == 0
-    video = (tmp_path / "walk.mp4").read_bytes()
-    data_start = video.index(b"mdat") - 4
-    padding = ((2**25).to_bytes(4) + b"free").ljust(2**25, b"\0")
-    (tmp_path / "walk.mp4").write_bytes(video[:data_start] + padding + video[data_start:])
-    assert legacy.looks_own(str(tmp_path), "walk.mp4")
-    assert legacy.looks_own(str(tmp_path), "cutouts/walk.mp4.mov")
+def test_files_from_before_the_record_are_in_the_way_only_of_a_first_run(tmp_path: Path) -> None:
+    layout = ownership.Layout(files=(ownership.RECORD,), folders={"networks": ownership.HASH})
+    storage.write_bytes(f"{tmp_path}/networks/{'a' * 12}", b"weights")
+    ownership.check_output(str(tmp_path), layout, has_begun=True)
+    with pytest.raises(ownership.InTheWayError):
+        ownership.check_output(str(tmp_path), layout)
 
 
 def test_exports_whose_long_names_end_alike_are_both_replaced(tmp_path: Path) -> None:

@@ -1,16 +1,16 @@
-"""Two inputs never get one file, whichever jobs share an output, and the files of released outputs keep their names."""
+"""Two inputs never get one file, whichever jobs share an output."""
 
 import shutil
 from collections import Counter
 from io import BytesIO
 from pathlib import Path
-from typing import Any
 
 import av
 import pytest
 from PIL import Image
 
 from gwm.cli.main import main
+from gwm.formats.manifest import name_hash
 from gwm.formats.names import video_url
 from gwm.formats.plain_names import PlainNames
 from gwm.inputs.kinds import Source
@@ -98,42 +98,6 @@ def test_an_export_has_a_file_for_each_namesake(format_name: str, photos: Path) 
     assert counts == {(40, 30): 1, (24, 36): 1, (64, 48): per_video, (32, 32): 1 + per_video}
 
 
-@pytest.mark.parametrize("repairs", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_verify_finds_overwritten_files_and_a_rerun_gives_each_input_its_own(
-    repairs: bool, photos: Path, capsys: Any
-) -> None:
-    masks = released("overwritten", photos)
-    assert main(["verify", str(masks)]) == 1
-    named = [line.partition(": overwritten")[0] for line in capsys.readouterr().out.splitlines()]
-    paths = ("IMG.png", "clip.mp4", "cutouts/IMG.png", "cutouts/clip.mp4.mov")
-    assert sorted(named) == [str(masks / path) for path in paths]
-    if repairs:
-        assert main(["verify", str(masks), "--repair"]) == 0
-        assert [*sizes_in(masks)] == ["day2/IMG.png"]
-    segment(photos, masks)
-    expected = {path.replace("~up1/day2", "day2"): size for path, size in SIZES.items()}
-    assert sizes_in(masks) == sizes_in(masks / "cutouts") == expected
-    assert main(["verify", str(masks)]) == 0
-
-
-def test_the_files_of_a_released_output_keep_their_names_and_new_inputs_get_others(photos: Path) -> None:
-    masks = released("siblings", photos)
-    assert main(["verify", str(masks)]) == 0
-    before = {path: (masks / path).read_bytes() for path in sizes_in(masks)}
-    (photos / "day1/day2").mkdir()
-    Image.new("RGB", (20, 50)).save(photos / "day1/day2/IMG.jpg")
-    Image.new("RGB", (10, 60)).save(photos / "day2/new.jpg")
-    segment(photos, masks)
-    assert before == {path: (masks / path).read_bytes() for path in before}
-    new = {path: size for path, size in sizes_in(masks).items() if path not in before}
-    assert new == {
-        "day2/new.png": (10, 60),
-        "~up0/day2/IMG.png": (20, 50),
-        "~up1/IMG.png": (24, 36),
-        "~up1/clip.mp4": (32, 32),
-    }
-
-
 @pytest.mark.parametrize("order", ["sibling first", "subfolder first"])
 def test_a_sibling_folder_has_its_plain_name_unless_a_subfolder_had_it(order: str, photos: Path) -> None:
     masks = photos.with_name("masks")
@@ -150,13 +114,13 @@ def test_a_sibling_folder_has_its_plain_name_unless_a_subfolder_had_it(order: st
     assert sizes_in(masks) == sizes_in(masks / "cutouts") == expected
 
 
-@pytest.mark.parametrize("kept", [[], ["../a.jpg", "../../b/a.jpg"], ["a.jpg", "../b/a.jpg"]])
-def test_no_two_names_get_one_path(kept: list[str]) -> None:
-    table = PlainNames.of(kept, [])
+@pytest.mark.parametrize("reserved", [{}, {name_hash("b"): 1}])
+def test_no_two_names_get_one_path(reserved: dict[int, int]) -> None:
+    table = PlainNames(reserved)
     paths = ("a.jpg", "b/a.jpg", "~up0/a.jpg", "~up1/a.jpg", "~up0/~up1/a.jpg")
     names = [f"{'../' * num_ups}{path}" for num_ups in range(3) for path in paths]
     assert len({table.path_of(name) for name in names}) == len(names)
-    assert [table.path_of(name) for name in kept] == [name.replace("../", "") for name in kept]
+    assert table.path_of("../b/a.jpg") == ("b/a.jpg" if reserved else "~up1/b/a.jpg")
 
 
 @pytest.mark.parametrize("suffix", [".mp4", ".mov", ".webm"])

@@ -4,7 +4,6 @@ import ast
 import posixpath
 import re
 from collections.abc import Callable
-from itertools import starmap
 from pathlib import Path
 from typing import Any
 
@@ -13,11 +12,7 @@ import pytest
 
 from gwm.cli.main import main
 from gwm.common.errors import DONE, PARTIAL
-from gwm.extras.distill.layout import DISTILLATION
-from gwm.formats import layouts, ownership
-from gwm.formats.dataset import Dataset
-from gwm.formats.names import may_be_own_png
-from gwm.formats.side_files import SIDE_FILES
+from gwm.formats import ownership
 from gwm.io import storage
 from tests.helpers.paths import PROJECT
 from tests.helpers.users_files import (
@@ -201,37 +196,9 @@ def test_an_export_replaces_its_predecessor_unless_that_was_edited(
     project.assert_nothing_lost()
 
     (checksum,) = tmp_path.glob(".gwm_export-*")
-    checksum.unlink()  # as after an earlier version
-    assert project.run(str(tmp_path))[0] == 0
-    assert export.read_bytes() == content
-    assert [copy.read_bytes() for copy in (tmp_path / ownership.SET_ASIDE).iterdir()] == [edited]
-
-
-def test_the_files_of_released_versions_are_recognised() -> None:
-    outputs = [record.parent for record in (PROJECT / "tests").glob("released*/**/dataset.json")]
-    files = {file for output in outputs for file in output.rglob("*") if file.is_file()}
-    files = {file for file in files if ".gwm_files" not in file.parts}  # the receipts themselves
-    cut_down = ("head.safetensors", ".xz", ".png")  # tests build models from these; masks need their rows
-    assert len(files) > 200
-    for output in outputs:
-        naming = Dataset.found(str(output)).naming
-        assert all(may_be_own_png(str(output), naming, str(file)) for file in output.rglob("*.png"))
-    declared = (layouts.MASKS, layouts.TRAINING, layouts.TRAINING.temporary, SIDE_FILES)
-    work = DISTILLATION.temporary.nested["work"]
-
-    def is_recognised(file: Path) -> bool:
-        folders = [folder for folder in file.parents if any(map(folder.is_relative_to, outputs))]
-        paths = {str(folder): file.relative_to(folder).as_posix() for folder in folders}
-        has_computed_name = any(
-            each.has_computed_name(path) for each in (*declared, work) for path in paths.values()
-        )
-        return has_computed_name or any(starmap(ownership.owns, paths.items()))
-
-    assert not [
-        file
-        for file in files
-        if not file.name.endswith((*cut_down, "dataset.json", "to_correct.txt")) and not is_recognised(file)
-    ]
+    checksum.unlink()
+    assert project.run(str(tmp_path))[0] == 1
+    project.assert_nothing_lost()
 
 
 DESTRUCTIVE = {

@@ -23,9 +23,9 @@ from gwm.extras.render.video_writer import TRANSPARENT
 from gwm.extras.render.write_overlay import VideoRenderer, cut_out_frame
 from gwm.formats.masks import MaskRow
 from gwm.formats.names import namesakes, video_url
+from gwm.formats.plain_names import plain_names
 from gwm.inputs.sandbox import sandboxed
 from gwm.media.video import probe
-from gwm.resume.shared_names import names_for_export
 from gwm_model.images import Image
 
 
@@ -59,7 +59,7 @@ class _CutoutExporter:
         self._folder = folder
         masks = mask_dataset(config)
         self._naming = masks.naming
-        self._path_of = names_for_export(masks).path_of
+        self._path_of = plain_names(masks).path_of
         self._is_for_web = config.format == "web_cutouts"
         self.inputs = original_inputs(config)
         self._background = (

@@ -45,9 +45,9 @@ from gwm.formats.manifest import unit_of
 from gwm.formats.masks import Inputs, MaskRow, readable_mask
 from gwm.formats.names import safe_key, sequence_name
 from gwm.formats.objects import OBJECT_COLUMNS
+from gwm.formats.plain_names import plain_names
 from gwm.inputs.sandbox import sandboxed
 from gwm.media.pictures import encode_mask_png, voc_palette
-from gwm.resume.shared_names import names_for_export
 from gwm_model.detector.objects import Category
 
 DESCRIPTION = ("source", "frame_index", "height_px", "width_px", "area_fraction", "quality")
@@ -62,7 +62,7 @@ def write_png(config: ExportConfig) -> Counter[str]:
     dataset = mask_dataset(config)
     folder = ExportFolder(config.output)
     names_of = FileNames(config, dataset)
-    path_of = names_for_export(dataset).path_of
+    path_of = plain_names(dataset).path_of
 
     def write_shard(shard: str) -> Counter[str]:
         rows, counts = rows_to_export(shard, config)

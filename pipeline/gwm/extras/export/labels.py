@@ -53,12 +53,11 @@ from gwm.formats.input_index import Manifest
 from gwm.formats.masks import Inputs, MaskRow, readable_mask
 from gwm.formats.names import DIGEST_MARK, MAX_NAME_BYTES, file_url, safe_key
 from gwm.formats.objects import ObjectRecord
-from gwm.formats.plain_names import PlainNames
+from gwm.formats.plain_names import PlainNames, plain_names
 from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.search import input_root
 from gwm.inputs.web import public_url
 from gwm.io import storage
-from gwm.resume.shared_names import names_for_export
 from gwm_model.detector.objects import Category
 
 DATA_YAML = b"""\
@@ -101,7 +100,7 @@ def write_yolo(config: ExportConfig) -> Counter[str]:
     keeps_subfolders = input_root(str(config.images)) == images_folder
     class_indices = _yolo_class_indices(export_classes(config, single_class_id=0))
     polygons = config.format == "yolo"
-    names = names_for_export(dataset)
+    names = plain_names(dataset)
 
     def write_image(row: MaskRow, name: str, jpeg: bytes) -> None:
         with readable_mask(row.source):

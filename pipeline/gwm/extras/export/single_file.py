@@ -1,7 +1,6 @@
 """Writes an export that is a single file. It replaces an earlier export, but never a user's file or their edits.
 
-A hidden file beside the export has its MD5. Earlier versions left none, so their exports are recognised by how they
-begin. That cannot show whether the user has edited one, so a copy is set aside before it is replaced.
+A hidden file beside the export has its MD5.
 """
 
 import hashlib
@@ -18,22 +17,7 @@ from gwm.io import storage
 MAX_NAME_CHARACTERS = 50
 """A longer name is hashed for its checksum file, whose own name might otherwise be too long."""
 HEAD_BYTES = 4096
-"""How much of a file is compared with BEGINNINGS."""
-BEGINNINGS = re.compile(
-    rb'\{"info": \{"description": "Masks by gwm"\}'  # COCO and YouTube-VIS
-    rb'|\{"categories": \[\{"id": 1, "name": "[^\n]*\],\n"(images|videos)": \['
-    rb'|\[\n(\]\n\Z|\{"data": \{"image": [^\n]*"model_version": "gwm")'  # Label Studio
-    rb"|<\?xml[^\n]*\n<annotations>\n<version>1\.1</version>\n<meta><task><labels>"  # CVAT
-    rb'|\{"source": [^\n]*"frame_index": [^\n]*"height_px": '  # prompts
-    rb"|(\xef\xbb\xbf)?(image[,;]source[,;]frame_index|video[,;](status|event|frame_index|object_id)[,;])"  # CSV
-)
-"""How the text files of earlier versions begin."""
-BINARY_MARKS = {
-    b"PAR1": ((b"image", b"frame_index", b"objects"), (b"video", b"clock_"), (b"video", b"object_id")),
-    b"PK": ((b"segmenter.",),),
-    b"\x08": ((b"pytorch", b"segmenter."), (b"pytorch", b"network.", b"boxes", b"confidences")),
-}
-"""By the first bytes of Parquet, `.pt2` and ONNX: names of columns or weights that such an export has together."""
+"""How much of a checksum file is read to recognise it."""
 
 
 def check_single_file(url: str) -> None:
@@ -48,9 +32,6 @@ def open_single_file(url: str) -> Iterator[BinaryIO]:
     with ownership.open_write(url, _is_export) as file:
         yield file
         file.flush()
-        checksums = _recorded_checksums(url)
-        if not checksums:
-            ownership.set_aside(url)
         # Until the new file has its name, the old one must remain recognisable.
         old = [md5_of(url)] if storage.exists(url) else []
         lines = "".join(f"{checksum}\n" for checksum in (*old, md5_of(file.name)))
@@ -69,24 +50,9 @@ def _lists_checksums(url: str) -> bool:
     return re.fullmatch(rb"([0-9a-f]{32}\n)*", storage.read_bytes(url, 0, HEAD_BYTES)) is not None
 
 
-def _recorded_checksums(url: str) -> list[str]:
-    """Returns the MD5s that gwm has recorded for an export; none if it has no checksum file."""
-    content = storage.read_if_present(_checksum_url(url))
-    if content is None:  # an earlier version cut a long name
-        folder, name = posixpath.split(storage.absolute(url))
-        content = storage.read_if_present(_checksum_url(storage.join(folder, name[-MAX_NAME_CHARACTERS:])))
-    return (content or b"").decode(errors="replace").split()
-
-
 def _is_export(url: str) -> bool:
-    """Returns whether an existing file is empty, has a recorded checksum, or lacks any and looks like an export."""
-    if storage.size_bytes(url) == 0:  # as `mktemp` makes it
+    """Whether an existing file is empty, as `mktemp` makes it, or has a recorded checksum."""
+    if storage.size_bytes(url) == 0:
         return True
-    if checksums := _recorded_checksums(url):
-        return md5_of(url) in checksums
-    head = storage.read_bytes(url, 0, HEAD_BYTES)
-    for magic, alternatives in BINARY_MARKS.items():
-        if head.startswith(magic):
-            content = storage.read_bytes(url)
-            return any(all(mark in content for mark in marks) for marks in alternatives)
-    return BEGINNINGS.match(head) is not None
+    checksums = storage.read_if_present(_checksum_url(url))
+    return checksums is not None and md5_of(url).encode() in checksums.split()

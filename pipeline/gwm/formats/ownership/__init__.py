@@ -6,7 +6,7 @@ An output owns a file in one of three ways:
 - gwm computed the file's name, as of a shard. Such files are many, and cost no further request: use `write_bytes`.
 - The file is a PNG that carries a checksum of its own path and content (`seals.py`).
 
-Each command declares its files as a `Layout`. Outputs from before the receipts are judged by `legacy.py`.
+Each command declares its files as a `Layout`.
 
 A command looks for files in its way before any work. With more than 200,000 inputs, it names such a PNG only when the
 job reaches it, and continues. On S3, one listing shows which names of a chunk are free, so a new PNG takes one
@@ -15,7 +15,6 @@ request. Names that are scattered over a large output, and those in other kinds 
 
 from gwm.formats.ownership.files import (
     HALF_WRITTEN,
-    SET_ASIDE,
     InTheWayError,
     check_replaceable,
     delete,
@@ -33,7 +32,6 @@ from gwm.formats.ownership.layout import (
     Layout,
     check_nested_outputs,
     check_output,
-    create_record,
     delete_declared,
     delete_temporary_files,
     mark_nested,
@@ -42,7 +40,6 @@ from gwm.formats.ownership.receipts import (
     RECORD,
     create_file,
     delete_file,
-    is_older_output,
     open_file,
     owns,
     write_by_product,
@@ -54,7 +51,6 @@ __all__ = [
     "HALF_WRITTEN",
     "HASH",
     "RECORD",
-    "SET_ASIDE",
     "UUID",
     "InTheWayError",
     "Layout",
@@ -62,14 +58,12 @@ __all__ = [
     "check_output",
     "check_replaceable",
     "create_file",
-    "create_record",
     "delete",
     "delete_all",
     "delete_declared",
     "delete_empty_folders",
     "delete_file",
     "delete_temporary_files",
-    "is_older_output",
     "mark_nested",
     "never",
     "open_file",

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from gwm.formats.ownership import files, legacy, receipts
+from gwm.formats.ownership import files, receipts
 from gwm.formats.ownership.receipts import RECORD
 from gwm.io import storage
 from gwm.io.listing import in_order
@@ -44,34 +44,22 @@ class Layout:
         return any(re.fullmatch(f"{folder}/(?:{names})", path) for folder, names in self.folders.items())
 
 
-def create_record(output: str, content: bytes) -> bool:
-    """Writes an output's dataset.json unless it has one; returns whether it now has this content."""
-    if found := storage.read_if_present(storage.join(output, RECORD)):
-        return found == content
-    for path in REPORTS:  # those of an earlier version's killed run would count as the user's from now on
-        report = (
-            None
-            if receipts.receipts_of(output, path)
-            else storage.read_if_present(storage.join(output, path))
-        )
-        if report and receipts.owns(output, path):
-            receipts.write_file(output, path, report)
-    return receipts.create_file(output, RECORD, content)
-
-
 def mark_nested(url: str) -> str:
     """Marks a folder as written for the output around it, unlike one that a user puts there; returns its URL."""
     receipts.add_receipt(url, NESTED, posixpath.basename(url))
     return url
 
 
-def check_output(output: str, layout: Layout) -> None:
-    """Raises InTheWayError if a file that is not this output's has a path that the command needs."""
+def check_output(output: str, layout: Layout, *, has_begun: bool = False) -> None:
+    """Raises InTheWayError if a file that is not this output's has a path that the command needs.
+
+    `has_begun` says that an earlier run has passed this check, and may have written files before any dataset.json.
+    """
     output = storage.absolute(output)
     if not storage.exists(output):
         return
     record = storage.join(output, RECORD)
-    if not storage.exists(record):
+    if not (has_begun or storage.exists(record)):
         obstacle = next(_obstacles_in_new_output(output, layout), None)
         if obstacle is not None and not storage.exists(record):  # another part of the job may have just begun
             raise files.InTheWayError(obstacle)
@@ -87,7 +75,7 @@ def check_output(output: str, layout: Layout) -> None:
 
 def check_nested_outputs(output: str, layout: Layout) -> None:
     """Raises InTheWayError if another output or a copied model lies where the command needs a nested output."""
-    for obstacle in _obstacles_to_nested(output, output, layout):
+    for obstacle in _obstacles_to_nested(output, layout):
         raise files.InTheWayError(obstacle)
 
 
@@ -101,7 +89,7 @@ def delete_temporary_files(output: str, layout: Layout) -> None:
 def delete_declared(output: str, layout: Layout) -> None:
     """Deletes those files of a layout that the output owns, and the folders that are empty then. Follows no link."""
     output = storage.absolute(output)
-    _delete_content(output, output, layout)
+    _delete_content(output, layout)
 
 
 def _is_foreign(output: str, path: str) -> bool:
@@ -118,8 +106,7 @@ def _obstacles_in_new_output(output: str, layout: Layout) -> Iterator[str]:
     yield from _obstacles_to_folders(output, layout.temporary or Layout(), allows_links=False)
     yield from (storage.join(output, path) for path in REPORTS if _is_foreign(output, path))
     for path in _declared_paths(output, layout):
-        may_precede_record = RECORD not in layout.files or legacy.WRITTEN_BEFORE_RECORD.fullmatch(path)
-        if not (may_precede_record and receipts.owns(output, path)):
+        if RECORD in layout.files or not receipts.owns(output, path):
             yield storage.join(output, path)
 
 
@@ -136,31 +123,28 @@ def _obstacles_to_folders(output: str, layout: Layout, *, allows_links: bool) ->
                 yield path.as_posix()
 
 
-def _obstacles_to_nested(top: str, output: str, layout: Layout) -> Iterator[str]:
-    """Yields what is in the way of the nested outputs of `output`, which is the command's output `top` or inside it."""
+def _obstacles_to_nested(output: str, layout: Layout) -> Iterator[str]:
+    """Yields what is in the way of an output's nested outputs."""
     temporary = layout.temporary or Layout()
     for folder, inner in {**layout.nested, **temporary.nested}.items():
         url = storage.join(output, folder)
         if not storage.exists(url):
             continue
         yield from _obstacles_to_folders(url, inner, allows_links=False)
-        if not _is_nested(top, url, inner):
+        if not _is_nested(url, inner):
             names = (RECORD, *REPORTS, OWN_STORE) if RECORD in inner.files else (RECORD,)
             yield from sorted(storage.existing(storage.join(url, name) for name in names))
             yield from (storage.join(url, path) for path in _declared_paths(url, inner))
             for name in inner.folders:  # gwm reads some as a whole, and would take any file for its own
                 yield from storage.list_files(storage.join(url, name))
-        yield from _obstacles_to_nested(top, url, inner)
+        yield from _obstacles_to_nested(url, inner)
 
 
-def _is_nested(top: str, url: str, layout: Layout) -> bool:
-    """Whether a folder inside the output `top` was written for that output."""
+def _is_nested(url: str, layout: Layout) -> bool:
+    """Whether a folder was written for the output around it."""
     if RECORD not in layout.files and storage.exists(storage.join(url, RECORD)):
         return False
-    if posixpath.basename(url) in receipts.receipts_of(url, NESTED):
-        return True
-    are_older = receipts.is_older_output(top) and receipts.is_older_output(url)
-    return are_older and legacy.looks_nested(top, storage.relative(url, top))
+    return posixpath.basename(url) in receipts.receipts_of(url, NESTED)
 
 
 def _declared_paths(output: str, layout: Layout) -> Iterator[str]:
@@ -174,12 +158,12 @@ def _declared_paths(output: str, layout: Layout) -> Iterator[str]:
         yield from _declared_paths(output, layout.temporary)
 
 
-def _delete_content(top: str, output: str, layout: Layout) -> None:
-    """Deletes the declared files of `output`, which is `top` or inside it, but not its dataset.json."""
+def _delete_content(output: str, layout: Layout) -> None:
+    """Deletes the declared files of an output, but not its dataset.json."""
     for folder, inner in layout.nested.items():
         url = storage.join(output, folder)
-        if not _is_linked(output, folder) and storage.exists(url) and _is_nested(top, url, inner):
-            _delete_nested(top, url, inner)
+        if not _is_linked(output, folder) and storage.exists(url) and _is_nested(url, inner):
+            _delete_nested(url, inner)
     listed = [path for folder in layout.folders for path in _paths_in(output, folder)]
     computed = [path for path in listed if layout.has_computed_name(path)]
     files.delete_all((storage.join(output, path) for path in computed), files.proven)
@@ -191,12 +175,11 @@ def _delete_content(top: str, output: str, layout: Layout) -> None:
     files.delete_empty_folders(output, [*emptied, *layout.folders, *layout.other_folders, *layout.nested])
 
 
-def _delete_nested(top: str, url: str, layout: Layout) -> None:
+def _delete_nested(url: str, layout: Layout) -> None:
     """Deletes a nested output. Its dataset.json and its mark go last, so that a rerun knows what a kill has left."""
-    mark_nested(url)
     _delete_half_written(url, layout)
-    _delete_content(top, url, layout.temporary or Layout())
-    _delete_content(top, url, layout)
+    _delete_content(url, layout.temporary or Layout())
+    _delete_content(url, layout)
     if RECORD in layout.files:
         for path in REPORTS:
             receipts.delete_file(url, path)

@@ -14,7 +14,7 @@ from io import SEEK_END, BytesIO
 from typing import Any, BinaryIO
 
 from gwm.common.console import printable, say_once, without_secrets
-from gwm.formats.ownership import files, legacy
+from gwm.formats.ownership import files
 from gwm.io import storage
 
 FOLDER = ".gwm_files"
@@ -86,11 +86,6 @@ def owns(output: str, path: str) -> bool:
     return files.is_own(storage.join(output, path), lambda _: _is_unchanged(output, path))
 
 
-def is_older_output(output: str) -> bool:
-    """Whether a folder may hold gwm's files without receipts: it is older, or was copied without its hidden files."""
-    return not receipts_of(output, RECORD)
-
-
 def receipts_of(output: str, path: str) -> set[str]:
     """Returns the checksums that an output has recorded for a path."""
     return {posixpath.basename(url) for url in storage.list_folder(storage.join(output, _folder_of(path)))}
@@ -111,10 +106,9 @@ def delete_receipts(output: str, path: str) -> None:
 def _replacing(output: str, path: str, checksum: str) -> Iterator[None]:
     """Keeps the receipts right while the caller writes a file with this checksum. Raises InTheWayError."""
     former = _current_checksum(output, path)
-    if former not in (None, checksum) and former not in receipts_of(output, path):
-        if not owns(output, path):
-            raise files.InTheWayError(storage.join(output, path))
-        add_receipt(output, path, str(former))  # an older file must stay recognisable until it is replaced
+    has_no_receipt = former not in (None, checksum) and former not in receipts_of(output, path)
+    if has_no_receipt and not owns(output, path):
+        raise files.InTheWayError(storage.join(output, path))
     add_receipt(output, path, checksum)
     yield
     if former not in (None, checksum):
@@ -122,14 +116,14 @@ def _replacing(output: str, path: str, checksum: str) -> Iterator[None]:
 
 
 def _is_unchanged(output: str, path: str) -> bool:
-    """Whether an existing file has a receipt or, in an older output, looks like gwm's."""
+    """Whether an existing file has a receipt of its content."""
     checksum = _current_checksum(output, path)
     for _ in range(MAX_LOOKS):
         receipts = receipts_of(output, path)
         if checksum is None or checksum in receipts:
             return True
         if not receipts:
-            return is_older_output(output) and legacy.looks_own(output, path)
+            return False
         latest = _current_checksum(output, path)
         if latest == checksum:
             break
