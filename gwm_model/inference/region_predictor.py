@@ -165,9 +165,7 @@ class RegionPredictor(VideoPredictor):
     ) -> list[Tensor]:
         """Returns one batch's region probabilities, the features for merging them, and optionally all feature maps."""
         precision = self.resolved_precision
-        is_automatic_int8 = self.precision == "auto" and precision == "int8"
-        # Without the mask refiner, masks keep the rounding that outputs of earlier versions have.
-        is_mixed = is_automatic_int8 and self.refine.uses_decoder(still=still)
+        is_mixed = self.precision == "auto" and precision == "int8"
 
         @torch.inference_mode()
         def forward(images: UInt8[Tensor, "b 3 H W"]) -> list[Tensor]:

@@ -135,19 +135,14 @@ class Segmenter(nn.Module):
         return InputSize(size if scale == 1.0 else scaled_size(size, scale, step), step)
 
     def resize(
-        self,
-        images: Shaped[Tensor, "B 3 H W"],
-        size: tuple[int, int] | float | None = None,
-        *,
-        scale: float = 1.0,
+        self, images: Shaped[Tensor, "B 3 H W"], size: tuple[int, int] | None = None
     ) -> Float[Tensor, "B 3 h w"]:
-        """Returns images in [0, 1], resized to `size` or to the input size times `scale`; a scalar `size` is a scale.
+        """Returns images in [0, 1], resized to `size` or else to the input size.
 
         uint8 images are 0 to 255, float images 0 to 1.
         """
         images = images.float().div_(255.0) if images.dtype == torch.uint8 else images.float()
-        if not isinstance(size, Sequence):
-            size = self.input_size(size or scale)
+        size = size or self.input_size()
         if images.shape[2:] == size:
             return images
         return F.interpolate(images, size=size, mode="bilinear", align_corners=False, antialias=True)

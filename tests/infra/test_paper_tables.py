@@ -54,13 +54,12 @@ def test_every_row_has_its_files_and_a_figure_for_each_column() -> None:
 
 def test_every_file_is_a_row_or_extended_by_one() -> None:
     used = {name for row in RUN_HERE for name in (row["train"], row["evaluate"])}
-    for_cpus = {"prepare_cpu", "train_cpu", "evaluate_cpu"}
-    assert {path.stem for path in PAPER.glob("*.yaml")} == used | {"prepare", "prepare_fbms"} | for_cpus
+    assert {path.stem for path in PAPER.glob("*.yaml")} == used | {"prepare", "prepare_fbms"}
 
 
 def test_every_published_config_has_a_replacement_for_cpus_with_the_papers_method(tables, tmp_path) -> None:
     study = tables.Study(data=tmp_path, output=tmp_path, words={}, on_cpu=True)
-    assert tables.CPU_CONFIGS.keys() == {path.stem.removesuffix("_cpu") for path in PAPER.glob("*.yaml")}
+    assert tables.CPU_CONFIGS.keys() == {path.stem for path in PAPER.glob("*.yaml")}
     for name in {row["train"] for row in RUN_HERE}:
         _, file, *words = study.config_arguments("train", name)
         config = load_config(TrainConfig, file, ["flow=f", "output=o", *words])

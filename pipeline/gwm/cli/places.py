@@ -13,7 +13,6 @@ from gwm.cli.schema import PLACES
 from gwm.common.errors import GwmError
 from gwm.common.load_config import TO_BE_GIVEN
 from gwm.formats.dataset import kind_of
-from gwm.formats.record import read_record
 from gwm.inputs.kinds import is_web
 from gwm.inputs.patterns import is_literal_folder
 from gwm.io import config_paths, storage
@@ -82,13 +81,9 @@ def beside(source: str, ending: str) -> str:
     The output of a glob pattern is named after its folder. For READ_ONLY protocols, it is in the current folder.
     """
     source = config_paths.listed_places(source)[0]
-    literal = source
-    while _looks_like_pattern(literal) and not _is_literal(literal):
-        literal = posixpath.dirname(literal) or "."
-    output = _with_ending(literal, ending)
-    if _looks_like_pattern(literal) and not storage.exists(output):
-        return _begun_further_up(source, ending) or output
-    return output
+    while _looks_like_pattern(source) and not _is_literal(source):
+        source = posixpath.dirname(source) or "."
+    return _with_ending(source, ending)
 
 
 def _looks_like_pattern(path: str) -> bool:
@@ -103,19 +98,6 @@ def _is_literal(path: str) -> bool:
     with suppress(GwmError):  # the machine that submits a job may have no access to the bucket
         return is_literal_folder(path) if storage.is_folder(path) else storage.exists(path)
     return False
-
-
-def _begun_further_up(source: str, ending: str) -> str | None:
-    """Returns an existing output such as `photos-masks` of `photos/trip [1]`, as released versions named it."""
-    folder = source
-    while _looks_like_pattern(folder):
-        folder = posixpath.dirname(folder) or "."
-    with suppress(GwmError):
-        output = _with_ending(folder, ending)
-        record = read_record(output) or read_record(storage.join(output, "model"))
-        if record is not None and (not record.inputs or record.is_made_of(source)):
-            return output
-    return None
 
 
 def _with_ending(source: str, ending: str) -> str:

@@ -104,10 +104,7 @@ def flatten(config: Any) -> dict[str, Scalar]:
 
 def fingerprint(config: object, *, exclude: Collection[str] = NOT_PART_OF_A_RESULT) -> str:
     """Returns a hex digest of the options that determine a result; it is stable across machines and Python versions."""
-    values = result_values(config, exclude=exclude)
-    if values.get("refine.method") == "auto":  # under its former name, so that a running job is recognised
-        values["refine.method"] = "guided_filter"
-    return digest(values)
+    return digest(result_values(config, exclude=exclude))
 
 
 def result_values(config: object, *, exclude: Collection[str] = NOT_PART_OF_A_RESULT) -> dict[str, Scalar]:

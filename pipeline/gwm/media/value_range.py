@@ -172,11 +172,6 @@ def _span_of(inputs: Iterable[Measured]) -> float:
     return float(max(highest) - min(lowest))
 
 
-def used_values(urls: Sequence[str], of_videos: Sequence[Values] = ()) -> tuple[float, float] | None:
-    """Returns the black and white levels of images over 8 bits; None if they use the full range or differ in type."""
-    return common_range([*of_videos, *_values_in(_measured_images(urls))])
-
-
 def value_range(sources: Iterable[Source], limits: DecodeLimits) -> tuple[float, float] | None:
     """Estimates the black and white levels of inputs with more than 8 bits, from a sample of the first inputs."""
     found, outliers = _sampled_values(sources, limits)

@@ -6,6 +6,7 @@ import subprocess
 import sys
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import cv2
 import pytest
@@ -92,19 +93,17 @@ def test_masks_are_near_float32_and_depend_on_neither_batch_nor_threads(
 
 
 @pytest.mark.variant
-def test_auto_adds_bfloat16_only_before_the_decoder(
-    photo_model: str, test_data: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("method", ["decoder", "guided_filter"])
+def test_auto_adds_bfloat16_to_int8(
+    method: Any, photo_model: str, test_data: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Outputs of earlier versions have the guided filter, and go on with the numbers of plain int8."""
     monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {"avx512_vnni": True, "avx512_bf16": True})
     image = cv2.imread(str(min((test_data / "ECSSD/images").iterdir())), cv2.IMREAD_COLOR_RGB)
-    finder = load_object_finder(photo_model)
+    finder = replace(load_object_finder(photo_model), refine=RefineConfig(method=method))
 
-    def regions(precision: InferencePrecision, refine: RefineConfig) -> torch.Tensor:
-        return replace(finder, precision=precision, refine=refine).predict([image])[0].regions
+    def regions(precision: InferencePrecision) -> torch.Tensor:
+        return replace(finder, precision=precision).predict([image])[0].regions
 
-    released, new = RefineConfig(method="guided_filter"), RefineConfig()
-    assert torch.equal(regions("auto", released), plain := regions("int8", new))
-    mixed, exact = regions("auto", new), regions("float32", new)
-    assert not torch.equal(mixed, plain)
+    mixed, exact = regions("auto"), regions("float32")
+    assert not torch.equal(mixed, regions("int8"))
     assert (mixed - exact).abs().mean() < 0.01

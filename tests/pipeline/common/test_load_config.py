@@ -124,12 +124,16 @@ def test_a_file_may_name_variables_of_the_environment(
     [
         (PrepareConfig, ["videos=a"], "e4795c99cbe8f98ca8b8068af9c6145a"),
         (TrainConfig, ["flow=a", "segmenter.architecture=maskformer"], "d4c1bb16230496a01caeca12fd3ed843"),
-        (SegmentConfig, ["images=a", "model=m"], "8442fbfba70e764da15c665d697e86d8"),
+        (
+            SegmentConfig,
+            ["images=a", "model=m", "refine.method=guided_filter"],
+            "8442fbfba70e764da15c665d697e86d8",
+        ),
         (EvaluateConfig, ["dataset=images", "data=a"], "39b3ca62211845d3385c59d618dee7d8"),
     ],
 )
 def test_fingerprints_stay_the_same(cls: type[Any], words: list[str], pinned: str) -> None:
-    """Where one changes, outputs of earlier versions are refused: infra/compatibility.md must say so."""
+    """Where one changes, outputs of earlier versions are refused: infra/CHANGELOG.md must say so."""
     assert fingerprint(load_config(cls, None, [*words, "output=o"])) == pinned
 
 

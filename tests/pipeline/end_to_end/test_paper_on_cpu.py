@@ -26,9 +26,8 @@ from gwm.training.recipe import with_recipe
 from gwm_model import load_object_finder, recipe
 from gwm_model.config import CONFIG_FILE, WEIGHTS_FILE
 from gwm_model.download import PAPER_BACKBONES
-from gwm_model.learning.training import SegmenterLoss, TrainBatch, make_optimizer, train_step
 from gwm_model.networks.dinov2 import DinoV2
-from gwm_model.networks.segmenter import Segmenter, build_segmenter, load_segmenter
+from gwm_model.networks.segmenter import Segmenter, load_segmenter
 from gwm_model.recipe import recipe_for
 from tests.helpers.paths import PROJECT
 
@@ -43,26 +42,6 @@ def run(command: str, *words: str) -> None:
             main([command, *words, "--config", str(PAPER / "cpu" / f"{command}.yaml"), "tracking.uri=none"])
             == 0
         )
-
-
-def test_an_untrained_network_gets_a_gradient_of_full_length() -> None:
-    """Its loss is far above `max_frame_loss`, where a vanishing gradient would stall the training."""
-    small = "segmenter.architecture=unet", "segmenter.height_px=64", "segmenter.width_px=96"
-    config = load_config(TrainConfig, str(PAPER / "train_cpu.yaml"), ["flow=f", "output=o", *small])
-    torch.manual_seed(0)
-    module = SegmenterLoss(build_segmenter(config.segmenter), config.objective)
-    images = torch.rand(2, 3, 64, 96)
-    flow = torch.zeros(2, 1, 2, 64, 96)
-    flow[..., 24:42, 36:60] = 5  # 7 % of the frame, like an object of DAVIS
-    clip_norm = config.optimizer.max_gradient_norm
-    metrics = train_step(
-        module,
-        make_optimizer(module, config.optimizer),
-        TrainBatch(images, [], flow),
-        learning_rate=config.optimizer.learning_rate,
-        max_gradient_norm=clip_norm,
-    )
-    assert metrics["gradient_norm"] > clip_norm
 
 
 SMALL = (

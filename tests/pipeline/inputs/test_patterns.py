@@ -7,11 +7,8 @@ import pytest
 
 from gwm.cli.places import beside, with_keys
 from gwm.common.errors import GwmError
-from gwm.common.fingerprint import result_values
-from gwm.config import SegmentConfig
 from gwm.formats.dataset import Dataset
 from gwm.formats.flow_reader import _flow_datasets_in
-from gwm.formats.masks import MASK_SCHEMA_VERSION
 from gwm.inputs.sources import find_videos, matched_by
 from gwm.io import storage
 from tests.helpers.input_files import touch
@@ -78,13 +75,10 @@ def test_files_that_the_shell_has_expanded_become_their_pattern_again() -> None:
     assert with_keys("prepare", [*files, "flow"]) == ["videos=trips [2026]/*.mp4", "output=flow"]
 
 
-def test_a_default_output_is_named_after_such_a_folder_unless_one_was_begun_further_up() -> None:
+def test_a_default_output_is_named_after_such_a_folder() -> None:
     touch(Path("in"), "trips [2026]/a.mp4", "clip [1].mp4")
     assert beside("in/trips [2026]/*.mp4", "-masks") == "in/trips [2026]-masks"
     assert beside("in/trips [2026]", "-masks") == "in/trips [2026]-masks"
-    config = SegmentConfig(images=storage.absolute("in/trips [2026]"), model="m", output="in-masks")
-    Dataset.open("in-masks", kind="masks", values=result_values(config), schema_version=MASK_SCHEMA_VERSION)
-    assert beside("in/trips [2026]", "-masks") == "in-masks"
     assert beside("in/clip [1].mp4", "-masks") == "in/clip [1]-masks"
 
 

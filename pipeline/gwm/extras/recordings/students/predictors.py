@@ -68,9 +68,7 @@ class _StudentRoute:
     def load(self, job: Job[SegmentConfig], device: str, num_threads: int) -> Network:  # noqa: ARG002
         """Loads the student, and returns a function that predicts one chunk with it."""
         student = load_student(self.url, device)
-        # Distilled students stay unfused, to keep the rounding that existing outputs have.
-        if student.camera is not None:
-            student.network.fuse()
+        student.network.fuse()
 
         def predict(unit: LoadedChunk) -> PredictedChunk:
             loaded = unit.loaded
