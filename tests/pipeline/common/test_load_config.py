@@ -129,7 +129,11 @@ def test_a_file_may_name_variables_of_the_environment(
             ["images=a", "model=m", "refine.method=guided_filter"],
             "8442fbfba70e764da15c665d697e86d8",
         ),
-        (EvaluateConfig, ["dataset=images", "data=a"], "39b3ca62211845d3385c59d618dee7d8"),
+        (
+            EvaluateConfig,
+            ["dataset=images", "data=a", "refine.method=guided_filter"],
+            "39b3ca62211845d3385c59d618dee7d8",
+        ),
     ],
 )
 def test_fingerprints_stay_the_same(cls: type[Any], words: list[str], pinned: str) -> None:
