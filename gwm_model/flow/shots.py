@@ -66,8 +66,7 @@ def find_cuts(frames: Iterable[Image]) -> npt.NDArray[np.bool_]:
     a little where colours stay the same, as motion may be fast, and well where they change, as in a flash or a fade.
     Each answer depends on two frames alone, so it is the same wherever a video is divided.
     """
-    method = cv2.DISOpticalFlow.create(cv2.DISOPTICAL_FLOW_PRESET_MEDIUM)
-    return np.array([_is_cut(method, *pair) for pair in pairwise(map(_small_frame, frames))], np.bool_)
+    return np.array([_is_cut(*pair) for pair in pairwise(map(_small_frame, frames))], np.bool_)
 
 
 def _small_frame(frame: Image) -> _SmallFrame:
@@ -77,21 +76,20 @@ def _small_frame(frame: Image) -> _SmallFrame:
     return _SmallFrame(cv2.cvtColor(picture, cv2.COLOR_RGB2GRAY), counts / (HEIGHT_PX * WIDTH_PX))
 
 
-def _is_cut(method: cv2.DISOpticalFlow, first: _SmallFrame, second: _SmallFrame) -> bool:
+def _is_cut(first: _SmallFrame, second: _SmallFrame) -> bool:
     if cv2.matchTemplate(first.grey, second.grey, cv2.TM_CCOEFF_NORMED)[0, 0] > SURELY_ALIKE:
         return False
     other_colours = np.abs(first.colours - second.colours).sum() / 2
-    agreement = _agreement(first.grey, second.grey, method.calc(first.grey, second.grey, None))
+    agreement = texture_agreement(first.grey, second.grey)
     return bool(agreement < LEAST_AGREEMENT + COLOUR_WEIGHT * other_colours**2)
 
 
-def _agreement(
-    first: npt.NDArray[np.uint8], second: npt.NDArray[np.uint8], flow: npt.NDArray[np.float32]
-) -> float:
-    """Returns the texture similarity of two frames, warped by the flow [H, W, 2]: 1 if equal, about 0 if unrelated.
+def texture_agreement(first: npt.NDArray[np.uint8], second: npt.NDArray[np.uint8]) -> float:
+    """Returns the similarity of two grey frames [HEIGHT_PX, WIDTH_PX]: 1 if equal, about 0 if unrelated.
 
-    It is SSIM's structure term, over all pixels that the flow keeps inside the frame.
+    It is SSIM's structure term after warping by their optical flow, over all pixels that this keeps inside the frame.
     """
+    flow = cv2.DISOpticalFlow.create(cv2.DISOPTICAL_FLOW_PRESET_MEDIUM).calc(first, second, None)
     y, x = np.mgrid[:HEIGHT_PX, :WIDTH_PX].astype(np.float32)
     ones = np.ones_like(x)
     moved, inside = (

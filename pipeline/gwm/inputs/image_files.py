@@ -4,10 +4,8 @@ import io
 import os
 from collections.abc import Sequence
 from contextlib import suppress
-from itertools import pairwise
 
 import cv2
-import numpy as np
 import PIL.Image
 from PIL.ExifTags import Base
 
@@ -17,10 +15,10 @@ from gwm.inputs.files import read_input, shown
 from gwm.inputs.kinds import member_at
 from gwm.inputs.sandbox import TIFF_AXES_VARIABLE, URL_TIMEOUT_VARIABLE, VALUES_VARIABLE
 from gwm.io import storage
-from gwm_model.flow.shots import HEIGHT_PX, WIDTH_PX, find_cuts
+from gwm_model.flow.likeness import are_photographs
 from gwm_model.image_io.decoding import IN_COLOUR, MAX_PIXELS, UnreadableImageError, decode_file, swapped
 from gwm_model.image_io.originals import TURNED
-from gwm_model.images import Image, resize_image
+from gwm_model.images import Image
 
 HEADER_BYTES = 2**18
 """A JPEG states its size within this many bytes, behind up to 64 KiB of EXIF data and a colour profile."""
@@ -75,13 +73,5 @@ def max_pixels_here() -> int:
 
 
 def are_unlike(urls: Sequence[str]) -> bool:
-    """Whether the shot detector finds a cut between every two consecutive images."""
-    for pair in pairwise(urls):
-        frames = []
-        for url in pair:
-            with suppress(UnitError):
-                image = swapped(decode_within_limits(url, image_bytes(url), IN_COLOUR))
-                frames.append(resize_image(image, HEIGHT_PX, WIDTH_PX))
-        if len(frames) < 2 or not find_cuts(np.stack(frames)).any():
-            return False
-    return True
+    """Whether consecutive image files show different things, unlike the frames of a video. May raise UnitError."""
+    return are_photographs(swapped(decode_within_limits(url, image_bytes(url), IN_COLOUR)) for url in urls)

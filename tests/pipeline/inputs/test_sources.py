@@ -181,6 +181,46 @@ def test_numbered_pictures_of_different_things_are_photographs(tmp_path: Path, c
     assert f"the numbered images in {film} are treated as videos; frames=false" in capfd.readouterr().err
 
 
+def product(seed: int, background: np.ndarray, turn: float = 0.0) -> np.ndarray:
+    """Draws a patterned vase, turned by an angle in radians, before a background [200, 200]."""
+    generator = np.random.default_rng(seed)
+    pattern = generator.uniform(0, 110, (8, 16, 3)) + generator.uniform(0, 120, 3)
+    radii = cv2.resize(generator.uniform(25, 70, (4, 1)), (1, 200), interpolation=cv2.INTER_CUBIC)
+    rows, columns = np.indices((200, 200))
+    across = (columns - 100) / radii
+    around = (np.arcsin(across.clip(-1, 1)) + turn) / (2 * np.pi) * 16
+    places = around.astype(np.float32), (rows / 25).astype(np.float32)
+    surface = cv2.remap(pattern, *places, cv2.INTER_LINEAR, borderMode=cv2.BORDER_WRAP)
+    is_vase = (abs(across) < 1) & (abs(rows - 100) < 80)
+    return np.where(is_vase[..., None], surface, background[..., None]).astype(np.uint8)
+
+
+@pytest.mark.parametrize(
+    "background",
+    [np.full((200, 200), 255), np.zeros((200, 200)), 250 - np.indices((200, 200))[0] / 4],
+    ids=["white", "black", "studio"],
+)
+def test_products_on_a_plain_background_are_photographs_but_a_turntable_is_a_video(
+    tmp_path: Path, background: np.ndarray
+) -> None:
+    (tmp_path / "shop").mkdir()
+    (tmp_path / "turntable").mkdir()
+    for number, seed in enumerate([0, 1, 2, 2, 3, 4], 1):  # one product has two views
+        cv2.imwrite(str(tmp_path / f"shop/{number}.jpg"), product(seed, background, number / 4))
+        cv2.imwrite(str(tmp_path / f"turntable/{number}.jpg"), product(0, background, number / 4))
+    photographs = {f"shop/{number}.jpg": "image" for number in range(1, 7)}
+    assert kinds(find_images(str(tmp_path))) == {**photographs, "turntable": "frames"}
+
+
+@pytest.mark.parametrize("radius_px", [4, 30])
+def test_a_ball_that_flies_fast_before_a_plain_background_is_a_video(tmp_path: Path, radius_px: int) -> None:
+    for number in range(5):
+        frame = np.full((100, 200, 3), 255, np.uint8)
+        cv2.circle(frame, (35 + 32 * number, 50), radius_px, (0, 0, 200), cv2.FILLED)
+        cv2.imwrite(str(tmp_path / f"{number}.png"), frame)
+    assert [source.kind for source in find_images(str(tmp_path))] == ["frames"]
+
+
 def test_a_name_in_another_encoding_is_found(tmp_path: Path) -> None:
     path = os.fsencode(tmp_path) + b"/caf\xe9.png"
     with open(path, "wb") as file:  # noqa: PTH123
