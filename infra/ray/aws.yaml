@@ -1,7 +1,8 @@
 # A Ray cluster on AWS machines that grows and shrinks: ray up infra/ray/aws.yaml, ray down infra/ray/aws.yaml.
-# Replace ACCOUNT, REGION and AMI. The image is one of infra/docker, pushed to your own registry. The instance profile `gwm`
-# may read the registry (AmazonEC2ContainerRegistryReadOnly) and read and write the bucket, so no key is on any machine; as
-# the head starts the others, it may also use EC2 (AmazonEC2FullAccess) and pass on its own role (iam:PassRole).
+# Replace ACCOUNT, REGION and AMI. The image is one of infra/docker, pushed to your own registry.
+# Create two instance profiles, so that no key is on any machine. The role of `gwm-worker` may only read the registry
+# (AmazonEC2ContainerRegistryReadOnly), and read and write the bucket. That of `gwm`, for the head, may do the same; as the
+# head starts the workers, it may also use EC2 (AmazonEC2FullAccess) and pass on their role (iam:PassRole).
 # `ray get-auth-token --generate` makes the token.
 cluster_name: gwm
 max_workers: 16
@@ -51,6 +52,7 @@ available_node_types:
     node_config:
       <<: *machine
       InstanceType: m7i.4xlarge
+      IamInstanceProfile: {Name: gwm-worker}
       InstanceMarketOptions: {MarketType: spot}  # what a machine takes along is done again elsewhere
   gpu:
     resources: {CPU: 8, GPU: 1}
@@ -61,6 +63,7 @@ available_node_types:
     node_config:
       <<: *machine
       InstanceType: g6.2xlarge
+      IamInstanceProfile: {Name: gwm-worker}
       # Training caches features in half of the free disk: 59 GB with conf/paper/train.yaml. Each step reads from it.
       BlockDeviceMappings: [{DeviceName: /dev/sda1, Ebs: {VolumeSize: 250, VolumeType: gp3, Iops: 4000, Throughput: 600}}]
       InstanceMarketOptions: {MarketType: spot}

@@ -1,8 +1,10 @@
 """The manifests against the schemas of what reads them, and every command in them by our own command line."""
 
 import json
+import os
 import re
 import shlex
+import subprocess
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -17,6 +19,7 @@ from ray.scripts import scripts as ray_scripts
 from gwm.common.load_config import load_config
 from gwm.config import EvaluateConfig, PrepareConfig, SegmentConfig, TrainConfig
 from gwm.engine.resources import _workers_of_a_gpu
+from tests.helpers.guide_blocks import blocks
 from tests.helpers.paths import PROJECT
 
 KUBERAY = PROJECT / "infra" / "kuberay"
@@ -113,6 +116,22 @@ def test_gpu_workers_see_their_gpus_and_the_driver() -> None:
     assert variables["NVIDIA_DRIVER_CAPABILITIES"] == "compute,utility"
     assert "/usr/local/nvidia/lib64" in variables["LD_LIBRARY_PATH"].split(":")
     assert "NVIDIA_VISIBLE_DEVICES" not in variables
+
+
+def test_no_aws_worker_has_the_role_of_the_head() -> None:
+    nodes = read(PROJECT / "infra/ray/aws.yaml")["available_node_types"]
+    roles = {name: node["node_config"]["IamInstanceProfile"]["Name"] for name, node in nodes.items()}
+    assert roles == {"head": "gwm", "cpu": "gwm-worker", "gpu": "gwm-worker"}
+
+
+def test_the_guide_to_a_first_cluster_draws_secrets_that_only_their_owner_reads(tmp_path: Path) -> None:
+    guide = blocks(PROJECT / "infra/guides/first-cluster.md")
+    writing, reading = (block.text for block in guide if "gwm.env" in block.text)
+    script = f"{writing}{reading}printenv RAY_AUTH_TOKEN AWS_SECRET_ACCESS_KEY\n" * 2
+    drawn = subprocess.check_output(["bash", "-ec", script], env=os.environ | {"HOME": str(tmp_path)}).split()
+    assert len({*drawn}) == 4
+    assert min(map(len, drawn)) >= 32
+    assert (tmp_path / "gwm.env").stat().st_mode & 0o777 == 0o600
 
 
 def test_compose_starts_ray_and_its_ports_are_on_this_machine() -> None:

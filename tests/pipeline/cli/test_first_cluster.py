@@ -82,6 +82,9 @@ def cluster(
         for name, scene in scenes.items():
             write_video(head.files / f"videos/{name}.mp4", scene.frames)
             (head.files / f"photos/{name}.jpg").write_bytes(encode_jpeg(scene.frames[0], quality=95))
+        head.run(BLOCKS["on the head, once"])
+        for worker in workers:
+            shutil.copy(head.files / "gwm.env", worker.files)
         start_head(head, test_data / "weights/raft-sintel-fp16.pth", dinov2_weights)
         for worker in workers:
             join(worker)
