@@ -7,13 +7,14 @@ only once, so two simultaneous submissions start one job.
 import json
 import logging
 import os
+import re
 import shutil
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +33,7 @@ from gwm.common.errors import DONE, FAILED, INTERRUPTED, GwmError
 from gwm.common.fingerprint import WORK_SIZES, digest, fingerprint
 from gwm.common.load_config import as_yaml
 from gwm.config import PrepareConfig, SegmentConfig
+from gwm.inputs.web import is_signed
 from gwm.io import config_paths, storage
 from gwm.tracking.mlflow_logger import SQLITE
 from gwm.tracking.mlflow_run import EXPERIMENT_ID_VARIABLE, EXPERIMENT_NAME_VARIABLE
@@ -54,6 +56,8 @@ SHELL_TRACKING_VARIABLE = "GWM_SUBMITTED_TRACKING_URI"
 """Carries the shell's MLflow server to a job, which takes it only if the cluster names none."""
 MORE_WORK = ("cutouts", "prune", "retry_quarantined", "write_files")
 """Options that request extra work but do not affect a job's name, so a running job of that name may lack them."""
+PASSWORD = re.compile(r"://[^/]*:.*@|[?&;](password|passwd|pwd|odbc_connect)=", re.IGNORECASE | re.DOTALL)
+"""Matches what may be a URL's password, before its host or in its query."""
 
 
 def submit(
@@ -73,6 +77,7 @@ def submit(
         raise GwmError(f"'{command}' cannot be submitted: choose {', '.join(RESULTS)}.")
     config = read_command_line(command, path, words, is_here=False)
     _refuse_relative_places(config)
+    _refuse_secrets(asdict(config))
     variables = _experiment_variables() | _variables(env)
     database = SQLITE.match(config.tracking.uri or variables.get(TRACKING_VARIABLE, ""))
     if database and not Path(database[1]).is_absolute():
@@ -270,6 +275,28 @@ def _refuse_relative_places(config: Any) -> None:
                 f"{name}={value} is a path on this machine: a cluster needs a URL, or an absolute path that all of "
                 "its machines share."
             )
+
+
+def _refuse_secrets(options: Mapping[str, object], section: str = "") -> None:
+    """Raises GwmError if an option holds a password or a signed URL, because the cluster keeps the job's config."""
+    for name, value in options.items():
+        if isinstance(value, dict):
+            _refuse_secrets(value, f"{section}{name}.")
+        elif any(map(_holds_secret, value if isinstance(value, tuple) else [value])):
+            remedy = (
+                f"set {TRACKING_VARIABLE} on the cluster instead"
+                if section == "tracking."
+                else "name a bucket whose keys the cluster has, or run the command with placement.address"
+            )
+            raise GwmError(
+                f"{section}{name} holds a password or a token, which all of the cluster's users could read: {remedy}."
+            )
+
+
+def _holds_secret(value: object) -> bool:
+    if not isinstance(value, str) or value == without_secrets(value):
+        return False
+    return PASSWORD.search(value) is not None or is_signed(value)
 
 
 def _experiment_variables() -> dict[str, str]:

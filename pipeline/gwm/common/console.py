@@ -34,8 +34,34 @@ def printable(text: str) -> str:
     )
 
 
+_CHARACTER = r"""(?>\\["\\]|(?!://|"[]}]*[,:] ).)"""
+"""Matches any character up to the end of the line, the next URL, or the end of a string in a line of JSON."""
+_LOGIN = re.compile(
+    rf"""(?<=://)[^/\s:["]*:
+    (?!\s|\d{{1,5}}(?:[/?#]|[^\w\s@]*(?:\s|$)))  # neither a port nor a colon in a sentence
+    (?:{_CHARACTER}*?@(?=localhost\b|\[[\da-f]*:|[\w-]++[.:]\w)|{_CHARACTER}*@)""",
+    re.VERBOSE,
+)
+"""Matches `user:password@`. A password may have any character, and a path may have an @ too. So the password ends at
+the first @ before what clearly is a host, or else at the last one."""
+_DATABASE_LOGIN = re.compile(
+    rf"\b((?:postgres|mysql|mariadb|mssql|oracle)[\w+]{{0,20}}://)[^/\s:]*:{_CHARACTER}*@(?=[\w[/])"
+)
+"""Matches the login of a database's URL, whose path has no @, even if it could be read as a host and a port."""
 _USER = re.compile(r"(?<=://)[^/\s\"'<>]*@")
-_QUERY = re.compile(r"(https?://[^\s?\"'<>]*|\w+://[^\s?\"'<>]*(?=\?[\w.-]+=))\?[^\s\"'<>]*")
+_QUERY = re.compile(
+    r"""(https?://(?:(?!://)[^\s?"<>])*+|(?<=\w)://(?:(?!://)[^\s?"<>])*+(?=\?[\w.-]+=))
+    \?(?:\\.|'(?=\w)|[^\s"'<>\\])*""",
+    re.VERBOSE,
+)
+"""Matches a URL up to the end of its query. Outside the web, a query begins with `name=`."""
+
+
+def without_logins(text: str) -> str:
+    """Returns a URL, or a text with URLs, without `user:password@`, whatever characters the password has."""
+    if "@" not in text:
+        return text
+    return _USER.sub("", _LOGIN.sub("", _DATABASE_LOGIN.sub(r"\1", text)))
 
 
 def without_secrets(text: str) -> str:
@@ -43,7 +69,7 @@ def without_secrets(text: str) -> str:
 
     A question mark that starts no query, as in a glob, is kept.
     """
-    return _QUERY.sub(r"\1", _USER.sub("", text))
+    return _QUERY.sub(r"\1", without_logins(text))
 
 
 PUBLIC_ONLY, ANYWHERE, REFUSED = "!public@", "!anywhere@", "refused://"

@@ -10,6 +10,7 @@ command nor its file shows. A file can refer to a variable explicitly, as `${NAM
 import contextlib
 import dataclasses
 import difflib
+import math
 import os
 import re
 from collections import Counter
@@ -59,8 +60,10 @@ def config_yaml(cls: type[Any], path: str | None, words: Sequence[str]) -> str:
 
 
 def as_yaml(config: Any) -> str:
-    """Returns a whole config as YAML that `load_config` can read."""
-    return str(yaml.safe_dump(dataclasses.asdict(config), sort_keys=False, allow_unicode=True))
+    """Returns a whole config as YAML that `load_config` can read. No line is folded, which could split a password."""
+    return str(
+        yaml.safe_dump(dataclasses.asdict(config), sort_keys=False, allow_unicode=True, width=math.inf)
+    )
 
 
 @cache

@@ -9,7 +9,7 @@ from urllib.parse import unquote
 import pyarrow as pa
 
 from gwm.inputs.kinds import Columns, Value, is_web
-from gwm.inputs.web import public_url
+from gwm.inputs.web import with_public_urls
 
 KEY = "key"
 """A column of this name is the input's key, as in the tables of img2dataset."""
@@ -47,8 +47,7 @@ def hash_of(*said: object) -> int:
 def plain(value: object) -> Value:
     """Converts a cell for storage: numbers and None are unchanged, URLs lose their secrets, the rest becomes text."""
     if isinstance(value, str):
-        text = value.encode(errors="backslashreplace").decode()
-        return public_url(text) if is_web(text) else text
+        return with_public_urls(value.encode(errors="backslashreplace").decode())
     if value is None or isinstance(value, int | float):
         return value
     if isinstance(value, list | dict):

@@ -20,9 +20,9 @@ from itertools import islice
 from threading import Thread
 from typing import Any, cast
 
-from gwm.common.console import split_mark, without_secrets
+from gwm.common.console import split_mark, without_logins, without_secrets
 from gwm.common.errors import BadUrlError, GwmError, ProxyError, UnitError, as_reason, missing_package
-from gwm.inputs.kinds import ARCHIVE_SUFFIXES, FIRST_BYTES, KINDS, member_at, suffix_of
+from gwm.inputs.kinds import ARCHIVE_SUFFIXES, FIRST_BYTES, KINDS, is_web, member_at, suffix_of
 from gwm.io.retries import is_transient
 from gwm.io.storage_errors import server_status
 
@@ -59,6 +59,8 @@ HARMLESS = re.compile(
     r"(?![\w.-]*(?i:sig|token|key|secret|pass|pwd|auth|cred|hash|session|code))[\w.-]{1,24}=(\d{0,12}|[a-z._-]{1,16})"
 )
 """A parameter that may be shown, as `w=640` or `format=jpg`. Any other may be a secret."""
+URL_IN_TEXT = re.compile(r"""\b\w+://[^\s"<>]*[^\s"<>'.,;:!?)\]]""")
+"""Matches a URL in a sentence, without the punctuation behind it."""
 
 
 def public_url(url: str) -> str:
@@ -70,14 +72,20 @@ def public_url(url: str) -> str:
         return url
     if member := member_at(url):
         return member._replace(archive=public_url(member.archive)).url
-    base, _, query = url.partition("?")
-    base = without_secrets(base)
+    base, _, query = without_logins(url).partition("?")
     parameters = _unsigned(base, [*filter(None, query.split("&"))])
     if all(map(HARMLESS.fullmatch, parameters)):
         return f"{base}?{'&'.join(parameters)}" if parameters else base
     digest = hashlib.sha256("&".join(parameters).encode(errors="replace")).hexdigest()[:16]
     stem = base[: len(base) - len(suffix_of(base))]
     return f"{stem}~{digest}{base[len(stem) :]}"
+
+
+def with_public_urls(text: str) -> str:
+    """Returns a text in which each URL is its `public_url`."""
+    if is_web(text):  # it may have spaces
+        return public_url(text)
+    return URL_IN_TEXT.sub(lambda found: public_url(found[0]), without_logins(text))
 
 
 def is_signed(url: str) -> bool:

@@ -1,16 +1,22 @@
 """Secrets are used and not shown, neither by errors nor by --print-config; the tour searches what commands leave."""
 
+import json
+import re
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
+from hypothesis import assume, given, settings
+from hypothesis import strategies as st
 
 from gwm.cli.main import main
 from gwm.common.console import without_secrets
-from gwm.common.load_config import load_config
+from gwm.common.load_config import config_yaml, load_config
 from gwm.config import PrepareConfig
 from gwm.engine.resolve import resolve
+from gwm.inputs.columns import plain
+from tests.helpers.web_server import web_server
 
 URL = "https://user:secret@127.0.0.1:9/net.pth?token=secret&x=1"
 
@@ -74,7 +80,70 @@ def test_a_run_goes_on_with_another_token_in_a_url(tmp_path: Path) -> None:
         ("s3://bucket/clip-?.mp4", "s3://bucket/clip-?.mp4"),
         ("/data/clip?.mp4?x=1", "/data/clip?.mp4?x=1"),
         ("mail@example.org", "mail@example.org"),
+        ("https://me:a/b@c d#?'@mlflow.example/x failed", "https://mlflow.example/x failed"),
+        ("s3://key:wJal/K7MD+bPx@bucket/a", "s3://bucket/a"),
+        ("https://me:secret@cdn.example/logo@2x.png", "https://cdn.example/logo@2x.png"),
+        ("http://minio:9000/logo@2x.png", "http://minio:9000/logo@2x.png"),
+        ("http://[::1]:80/logo@2x.png", "http://[::1]:80/logo@2x.png"),
+        ("hf://datasets/me/set@v2/a:b@c.jpg", "hf://datasets/me/set@v2/a:b@c.jpg"),
+        ("s3://bucket: ask me@example.org", "s3://bucket: ask me@example.org"),
+        ("mysql://db:3306/x denies 'me'@'host'", "mysql://db:3306/x denies 'me'@'host'"),
+        ('{"a": "x://b:c", "d": "e@f.png"}', '{"a": "x://b:c", "d": "e@f.png"}'),
+        ('["see \\"https://h/x?t\\" there"]', '["see \\"https://h/x there"]'),
+        ("'postgresql://db/x?password=a'b' failed", "'postgresql://db/x' failed"),
     ],
 )
 def test_what_counts_as_a_secret(text: str, shown: str) -> None:
     assert without_secrets(text) == shown
+
+
+@settings(derandomize=True, deadline=None, database=None)
+@given(st.text("/@:?#'\"<>[]%&=\\ .1aä", min_size=1))
+def test_a_password_is_hidden_whatever_characters_it_has(password: str) -> None:
+    assume("://" not in f":{password}" and not re.search(r'"]*: ', password))
+    url, shown = f"postgresql+psycopg2://me:{password}@db:5432/runs", "postgresql+psycopg2://db:5432/runs"
+    assert without_secrets(f"MLflow at {url} cannot be used") == f"MLflow at {shown} cannot be used"
+    assert json.loads(without_secrets(json.dumps({"uri": url, "by": "a@b.c"}))) == {
+        "uri": shown,
+        "by": "a@b.c",
+    }
+
+
+def test_a_shown_configuration_holds_no_part_of_a_long_password() -> None:
+    words = ["videos=in", "output=out", f"tracking.uri=postgresql://me:{'hidden/words ' * 20}@db/runs"]
+    assert "uri: postgresql://db/runs\n" in config_yaml(PrepareConfig, None, words)
+
+
+@pytest.mark.parametrize(
+    ("cell", "stored"),
+    [
+        ("From (https://h/a.jpg?X-Amz-Signature=secret&w=6), why?", "From (https://h/a.jpg?w=6), why?"),
+        ("<a href='https://h/a.jpg?token=secret'>a</a>", "<a href='https://h/a.jpg'>a</a>"),
+        (["at ftp://me:se/cr?et@host/a.jpg."], '["at ftp://host/a.jpg."]'),
+        ("https://me:se?cr/et@host/a.jpg?sig=secret", "https://host/a.jpg"),
+        ("Who? me@example.org, at https://h/a.", "Who? me@example.org, at https://h/a."),
+    ],
+)
+def test_a_kept_value_loses_the_secrets_of_its_urls_and_nothing_else(cell: object, stored: str) -> None:
+    assert plain(cell) == stored
+
+
+@pytest.mark.parametrize(
+    ("word", "remedy"),
+    [
+        ("tracking.uri=postgresql://me:se/cret@db/runs", "set MLFLOW_TRACKING_URI on the cluster"),
+        (
+            "tracking.uri=postgresql://db/runs?user=me&password=secret",
+            "set MLFLOW_TRACKING_URI on the cluster",
+        ),
+        ("estimate_flow.weights=https://host/raft.pth?X-Amz-Signature=secret", "name a bucket"),
+    ],
+)
+def test_no_secret_is_submitted(word: str, remedy: str, capfd: pytest.CaptureFixture[str]) -> None:
+    with web_server(b"") as cluster:
+        assert main(["submit", "prepare", "/videos", "/flow", word, "--address", cluster.url]) == 1
+    said = capfd.readouterr().err
+    assert f"{word.partition('=')[0]} holds a password or a token" in said
+    assert remedy in said
+    assert "cret" not in said
+    assert not cluster.asked
