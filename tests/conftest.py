@@ -56,7 +56,8 @@ CPU_FEATURES = {"float32": (), "bfloat16": ("amx_bf16",), "int8": ("avx512_vnni"
 os.environ.setdefault("AWS_EC2_METADATA_DISABLED", "true")  # botocore would ask there for missing credentials
 os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")  # some tests import ONNX Runtime before gwm
 os.environ.setdefault("HF_HUB_DISABLE_TELEMETRY", "1")
-os.environ.setdefault("RAY_AUTH_MODE", "disabled")
+os.environ.setdefault("RAY_AUTH_MODE", "token")
+os.environ.setdefault("RAY_AUTH_TOKEN", secrets.token_hex(32))  # or Ray would write one into the home folder
 os.environ.setdefault("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "0")  # on Linux too, Ray then stays on loopback
 os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
 os.environ.setdefault("RAY_USAGE_STATS_REPORT_URL", "none")  # or `ray start` reports there that they are off

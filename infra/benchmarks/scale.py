@@ -9,6 +9,7 @@ import io
 import json
 import os
 import pickle
+import secrets
 import signal
 import sys
 import tarfile
@@ -238,7 +239,7 @@ def ranks(folder: Path) -> None:
 @contextmanager
 def cluster() -> Iterator[None]:
     """A Ray on this machine that claims to have 16 CPUs and 8 GPUs."""
-    os.environ.setdefault("RAY_AUTH_MODE", "disabled")
+    os.environ.setdefault("RAY_AUTH_TOKEN", secrets.token_hex(32))
     ray.init(address="local", num_cpus=16, num_gpus=8, log_to_driver=False, **NO_DASHBOARD)
     try:
         start_ray(PreparePlacement())

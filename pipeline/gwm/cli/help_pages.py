@@ -246,7 +246,7 @@ Opens a page on which you correct a few masks, as examples to train on.
 
 MASKS  the output of gwm segment
 
-Open http://127.0.0.1:8001. Each mask that you accept or correct is saved as a
+Open the printed address. Each mask that you accept or correct is saved as a
 PNG. The button Learn shows their effect, and the command for all your images.
 
 Common options:

@@ -44,6 +44,8 @@ MAX_FORM_PARTS = 16
 """The most parts of a form that is sent to `gwm serve`."""
 MAX_REVIEW_REQUEST_BYTES = 8 * MIB
 """The largest request to `gwm review`."""
+MAX_REVIEW_CLICKS = 256
+"""The most clicks on one object in `gwm review`."""
 
 
 def size_in_words(num_bytes: int) -> str:

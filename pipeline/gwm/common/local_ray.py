@@ -11,9 +11,6 @@ from contextlib import contextmanager
 from gwm.common.placement import ClusterPlacement
 
 ENVIRONMENT = {
-    # Without a mode, Ray 2.60 would turn token authentication on and leave ~/.ray/auth_token behind, which changes
-    # how the next `ray start` behaves.
-    "RAY_AUTH_MODE": "disabled",
     # In spite of its name, Ray's word for "this machine only" on Linux too: every port is on 127.0.0.1.
     "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
 }

@@ -3,6 +3,7 @@
 import contextlib
 import logging
 import os
+import secrets
 import signal
 import socket
 import sys
@@ -196,6 +197,7 @@ def _check_answers(cluster: str) -> None:
 
 def _start_local() -> None:
     local_ray.keep_ray_to_this_machine(None)
+    _draw_token()
     _weights_for_workers()
     for name, value in LOCAL_ENVIRONMENT.items():
         os.environ.setdefault(name, value)
@@ -218,6 +220,16 @@ def _start_local() -> None:
             "Ray did not start in time; this machine may be too busy. Run the command again later."
         ) from error
     local_ray.is_own = True
+
+
+def _draw_token() -> None:
+    """Gives a new local Ray a random token through the environment, unless the user has set one.
+
+    Such a Ray demands a token by itself. Without this one it would write ~/.ray/auth_token, which outlasts it, and
+    changes how the next `ray start` behaves.
+    """
+    if not (os.environ.get("RAY_AUTH_TOKEN") or os.environ.get("RAY_AUTH_TOKEN_PATH")):
+        os.environ["RAY_AUTH_TOKEN"] = secrets.token_hex(32)
 
 
 def _short_folder() -> dict[str, Any]:

@@ -29,9 +29,12 @@ function write(note, text, isFault = false) {
   return Object.assign(note, { textContent: text, className: isFault ? "note fault" : "note", hidden: !text })
 }
 
+// All tabs share the newest token, so one with unsaved changes goes on once a restarted server's address is opened.
+localStorage.token = new URLSearchParams(location.search).get("token")
+
 async function ask(path, options) {
-  const answer = await fetch(path, options).catch(() => {
-    throw new Error("gwm review does not answer: start it again, and leave this page open.")
+  const answer = await fetch(`${path}?token=${localStorage.token}`, options).catch(() => {
+    throw new Error("gwm review does not answer: leave this page open, start it again, and open its address in a new tab.")
   })
   if (!answer.ok) throw new Error(await answer.text())
   return answer

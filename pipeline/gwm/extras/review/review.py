@@ -1,26 +1,31 @@
 """Runs `gwm review`: a local web page on which users accept or correct masks, which then become examples.
 
-The server writes files, and any other page in the same browser can send it requests. It therefore answers only to its
-own host names, which blocks DNS rebinding, and refuses changes that come from another origin.
+The server shows images and writes files, and every account on the machine and every page in the browser can send it
+requests. It therefore demands a random token, which it prints as part of its address. The token is no cookie, since a
+browser would send that to the machine's other ports too. The server also answers only to its own host names, which
+blocks DNS rebinding, and refuses changes that come from another origin.
 """
 
 import asyncio
 import ipaddress
+import secrets
 import socket
+import struct
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import numpy as np
 from aiohttp import web
 from aiohttp.typedefs import Handler
+from pydantic import BaseModel, Field, ValidationError
 
 from gwm.common.console import printable, without_secrets
 from gwm.common.errors import GwmError, UnitError
-from gwm.common.limits import MAX_REVIEW_REQUEST_BYTES
+from gwm.common.limits import MAX_REVIEW_CLICKS, MAX_REVIEW_REQUEST_BYTES, size_in_words
 from gwm.common.torch_setup import usable_gpus
 from gwm.config import AdaptConfig, DecodeLimits, Device, FrameSelection
 from gwm.engine.resolve import with_original_decoding
@@ -46,7 +51,20 @@ FILES = Path(__file__).parent
 EVERYWHERE = ("0.0.0.0", "::")  # noqa: S104
 POLICY = "default-src 'self'; img-src 'self' blob: data:; style-src 'unsafe-inline'; frame-ancestors 'none'"
 COLOUR = (0, 200, 255)
-MOST_CLICKS = 64
+SCRIPT = "/review.js"
+"""The only path without a token. The script is the same for everyone, and adds the token to all later requests."""
+PNG_START = b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR"
+"""The bytes of every PNG before its width and height."""
+
+Share = Annotated[float, Field(ge=0, le=1)]
+"""A coordinate, as a share of the image's width or height."""
+
+
+class _Prompt(BaseModel):
+    """What the page sends for SAM 2: a box, and clicks on or beside the object."""
+
+    box: tuple[Share, Share, Share, Share] | None
+    clicks: Annotated[list[tuple[Share, Share, bool]], Field(max_length=MAX_REVIEW_CLICKS)]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,7 +78,7 @@ class ReviewConfig:
     images: str | None = None
     """The images or videos that the masks were made from, if they have moved since gwm segment read them."""
     host: str = "127.0.0.1"
-    """The address that the server listens on. Anyone who can reach it can see the images and write examples."""
+    """The address that the server listens on."""
     port: int = 8001
     device: Device = "auto"
     decode: DecodeLimits = DecodeLimits()  # noqa: RUF009  it is frozen
@@ -72,10 +90,10 @@ class ReviewConfig:
 def review(config: ReviewConfig) -> None:
     """Serves the review page for a mask dataset until the process is stopped."""
     session = open_session(config)
-    sentence = (
-        f"open http://{config.host}:{config.port} to correct masks, which are saved in {session.folder}."
-    )
-    listen(make_app(session, config.host), config.host, config.port, sentence)
+    token = secrets.token_hex(24)
+    address = f"http://{config.host}:{config.port}/?token={token}"
+    sentence = f"open {address} to correct masks, which are saved in {without_secrets(session.folder)}."
+    listen(make_app(session, config.host, token), config.host, config.port, sentence)
 
 
 def open_session(config: ReviewConfig) -> ReviewSession:
@@ -121,14 +139,14 @@ def open_session(config: ReviewConfig) -> ReviewSession:
     return session
 
 
-def make_app(session: ReviewSession, host: str) -> web.Application:
-    """Returns the web application that serves a review session's page and routes."""
+def make_app(session: ReviewSession, host: str, token: str) -> web.Application:
+    """Returns the web application that serves a review session's page and routes to those who have the token."""
     routes = _Routes(session)
-    app = web.Application(middlewares=[_guard(host)], client_max_size=MAX_REVIEW_REQUEST_BYTES)
+    app = web.Application(middlewares=[_guard(host, token)], client_max_size=MAX_REVIEW_REQUEST_BYTES)
     app.add_routes(
         [
             web.get("/", partial(_file, "review.html")),
-            web.get("/review.js", partial(_file, "review.js")),
+            web.get(SCRIPT, partial(_file, "review.js")),
             web.get("/pictures", routes.pictures),
             web.get("/pictures/{id}/image", routes.image),
             web.get("/pictures/{id}/mask", routes.mask),
@@ -146,15 +164,22 @@ async def _file(name: str, _: web.Request) -> web.FileResponse:
     return web.FileResponse(FILES / name)
 
 
-def _guard(host: str) -> Any:
+def _guard(host: str, token: str) -> Any:
     @web.middleware
     async def guard(request: web.Request, handler: Handler) -> web.StreamResponse:
+        if request.path != SCRIPT and not _has_token(request, token):
+            return web.Response(
+                status=403, text="Open the address that gwm review printed when it last started."
+            )
         if not _is_own_name(request.host, host):
             return web.Response(status=403, text="This page answers only under its own address.")
         if request.method not in ("GET", "HEAD") and not _is_from_the_page(request):
             return web.Response(status=403, text="Only this page itself may change examples.")
         try:
             response = await handler(request)
+        except web.HTTPRequestEntityTooLarge:
+            limit = size_in_words(MAX_REVIEW_REQUEST_BYTES)
+            return web.Response(status=413, text=f"A request may have at most {limit}.")
         except (GwmError, UnitError, ValueError) as error:
             return web.Response(status=400, text=printable(without_secrets(str(error))))
         response.headers["Content-Security-Policy"] = POLICY
@@ -163,6 +188,11 @@ def _guard(host: str) -> Any:
         return response
 
     return guard
+
+
+def _has_token(request: web.Request, token: str) -> bool:
+    given = request.query.get("token", "")
+    return given.isascii() and secrets.compare_digest(given, token)
 
 
 def _is_from_the_page(request: web.Request) -> bool:
@@ -228,10 +258,10 @@ class _Routes:
         name, png = self._name(request), await request.read()
 
         def write() -> None:
-            mask = sandboxed(DecodeLimits(), opaque_part, png)
-            if mask.shape != self._session.read(name)[0].shape[:2]:
-                raise GwmError("The mask is not the size of its image.")
-            self._session.save(name, mask)
+            height, width = self._session.read(name)[0].shape[:2]
+            if not png.startswith(PNG_START + struct.pack(">II", width, height)):
+                raise GwmError(f"The mask must be a PNG of {width} x {height} pixels, like its image.")
+            self._session.save(name, sandboxed(DecodeLimits(), opaque_part, png))
 
         await asyncio.wrap_future(self._writer.submit(write))
         self._learner.submit(self._session.get_ready)
@@ -242,16 +272,16 @@ class _Routes:
         return web.Response(status=204)
 
     async def prompt(self, request: web.Request) -> web.Response:
+        try:
+            given = _Prompt.model_validate_json(await request.read())
+        except ValidationError as error:
+            raise GwmError(
+                f"A prompt is JSON with a box and at most {MAX_REVIEW_CLICKS} clicks, all within the image."
+            ) from error
         if obstacle := sam_obstacle():
             raise GwmError(obstacle)
-        try:
-            given = await request.json()
-            left, top, right, bottom = map(float, given["box"] or (0, 0, 0, 0))
-            clicks = [(float(x), float(y), bool(inside)) for x, y, inside in given["clicks"][-MOST_CLICKS:]]
-        except (KeyError, TypeError, ValueError) as error:
-            raise GwmError("A prompt is JSON with a box and clicks.") from error
-        box = (left, top, right, bottom) if given["box"] else None
-        return _coloured(await asyncio.to_thread(self._session.prompted, self._name(request), box, clicks))
+        mask = await asyncio.to_thread(self._session.prompted, self._name(request), given.box, given.clicks)
+        return _coloured(mask)
 
     async def learn(self, _: web.Request) -> web.Response:
         if not self._session.examples:

@@ -4,17 +4,18 @@ import os
 
 from aiohttp import web
 
-from gwm.common.console import inform
+from gwm.common.console import LOGGER, printable
 from gwm.common.errors import GwmError
 
 
 def listen(app: web.Application, host: str, port: int, sentence: str) -> None:
-    """Runs a web server until it is stopped, and prints `sentence` once it is listening.
+    """Runs a web server until it is stopped, and prints `sentence`, with any token in it, once it listens.
 
     Raises GwmError if it cannot listen on the port.
     """
+    line = printable(f"gwm: {sentence}")
     try:
-        web.run_app(app, host=host, port=port, print=lambda _: inform(f"gwm: {sentence}"), access_log=None)
+        web.run_app(app, host=host, port=port, print=lambda _: LOGGER.info(line), access_log=None)
     except OSError as error:
         reason = os.strerror(error.errno or 0).lower()
         raise GwmError(

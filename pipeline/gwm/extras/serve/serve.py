@@ -17,7 +17,7 @@ import numpy as np
 from aiohttp import BodyPartReader, web
 from aiohttp.http import HttpProcessingError
 
-from gwm.common.console import printable
+from gwm.common.console import printable, without_secrets
 from gwm.common.errors import GwmError
 from gwm.common.limits import MAX_FORM_PARTS
 from gwm.config import ExportConfig, SegmentConfig, ServeConfig
@@ -45,7 +45,8 @@ def serve(config: ServeConfig) -> None:
     """Serves a model over HTTP until the process is stopped. Raises GwmError if it cannot listen on its port."""
     options = {name: value for name, value in asdict(config).items() if name in OPTIONS}
     app = make_app(load(config.model, config.device, **options), config)
-    model, address = config.model or "the built-in model", f"http://{config.host}:{config.port}"
+    model = without_secrets(config.model or "the built-in model")
+    address = f"http://{config.host}:{config.port}"
     sentence = f"serving {model} at {address}; open that address in a browser to try images. Ctrl-C stops the server."
     listen(app, config.host, config.port, sentence)
 

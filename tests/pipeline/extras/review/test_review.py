@@ -1,23 +1,29 @@
 """gwm review: its guards, and in a real browser the whole way from a wrong mask to a better model."""
 
 import asyncio
+import io
+import json
 import os
 import shlex
 import shutil
+import struct
 import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import product
 from pathlib import Path
 from typing import Any
 
 import cv2
 import numpy as np
 import pytest
+import requests
 from aiohttp.test_utils import TestClient, TestServer
 
 import gwm
 from gwm.cli.main import main
+from gwm.common.limits import MAX_REVIEW_CLICKS, MAX_REVIEW_REQUEST_BYTES
 from gwm.extras.render.cutouts import encode_cutout
 from gwm.extras.review.review import ReviewConfig, make_app, open_session
 from tests.helpers.servers import free_port
@@ -34,8 +40,8 @@ def test_only_the_page_itself_writes_examples(spotted_masks: Path, tmp_path: Pat
     png = encode_cutout(np.dstack([spot * np.uint8(255)] * 4), ".png")
 
     async def ask() -> None:
-        async with TestClient(TestServer(make_app(session, "127.0.0.1"))) as client:
-            path, own = f"/pictures/{name}/mask", {"Origin": f"http://127.0.0.1:{client.port}"}
+        async with TestClient(TestServer(make_app(session, "127.0.0.1", "t"))) as client:
+            path, own = f"/pictures/{name}/mask?token=t", {"Origin": f"http://127.0.0.1:{client.port}"}
             rebound = {
                 "Host": f"other.example:{client.port}",
                 "Origin": f"http://other.example:{client.port}",
@@ -51,13 +57,13 @@ def test_only_the_page_itself_writes_examples(spotted_masks: Path, tmp_path: Pat
                 rebound | same_origin,
             ):
                 assert (await client.put(path, data=png, headers=headers)).status == 403
-                assert (await client.post("/learn", headers=headers)).status == 403
+                assert (await client.post("/learn?token=t", headers=headers)).status == 403
             assert (await client.get(path, headers=rebound)).status == 403
             for wrong in (b"", b"no picture", encode_cutout(np.zeros((4, 4, 4), np.uint8), ".png")):
                 assert (await client.put(path, data=wrong, headers=own)).status == 400
-            assert (await client.put("/pictures/..%2Fx/mask", data=png, headers=own)).status == 404
+            assert (await client.put("/pictures/..%2Fx/mask?token=t", data=png, headers=own)).status == 404
             for headers in (own, {"Origin": f"https://127.0.0.1:{client.port}"}, other | same_origin):
-                assert "no example yet" in await (await client.post("/learn", headers=headers)).text()
+                assert "no example yet" in await (await client.post("/learn?token=t", headers=headers)).text()
             assert not (tmp_path / "examples").exists()
             assert (await client.put(path, data=png, headers=own)).status == 204
 
@@ -65,6 +71,49 @@ def test_only_the_page_itself_writes_examples(spotted_masks: Path, tmp_path: Pat
     (saved,) = (tmp_path / "examples").iterdir()
     assert saved.stem == Path(session.pictures[name].title).stem
     assert np.array_equal(cv2.imread(str(saved), cv2.IMREAD_GRAYSCALE) > 0, spot)
+
+
+@pytest.mark.smoke
+def test_a_request_without_the_token_or_past_a_limit_is_refused(spotted_masks: Path, tmp_path: Path) -> None:
+    session = open_session(ReviewConfig(masks=str(spotted_masks), examples=str(tmp_path / "examples")))
+    session.get_ready = lambda: None
+    picture, app = f"/pictures/{session.listed[0]}", make_app(session, "127.0.0.1", "t")
+    png = encode_cutout(np.zeros((160, 224, 4), np.uint8), ".png")
+    huge_png = png[:16] + struct.pack(">II", 60_000, 60_000) + png[24:]
+    prompts = [
+        "[" * 200_000,
+        json.dumps({"box": None, "clicks": [[0.5, 0.5, True]] * (MAX_REVIEW_CLICKS + 1)}),
+        json.dumps({"box": [0, 0, 1, 10**400], "clicks": []}),
+        json.dumps({"box": None, "clicks": [[float("nan"), 0.5, True]]}),
+    ]
+
+    async def ask() -> None:
+        async with TestClient(TestServer(app), headers={"Sec-Fetch-Site": "same-origin"}) as client:
+
+            async def answer(method: str, path: str, body: bytes) -> str:
+                response = await client.request(method, path, data=io.BytesIO(body))
+                return f"{response.status} {await response.text()}"
+
+            paths = (
+                "/",
+                "/pictures",
+                "/learn",
+                *(f"{picture}/{end}" for end in ("image", "mask", "after", "prompt")),
+            )
+            for method, path, query in product(
+                ("GET", "PUT", "POST", "DELETE"), paths, ("", "?token=", "?token=ä")
+            ):
+                assert (await answer(method, path + query, png)).startswith("403 Open the address")
+            mask = f"{picture}/mask?token=t"
+            assert (await answer("PUT", mask, huge_png)).startswith("400 The mask must be a PNG of 224 x 160")
+            too_long = bytes(MAX_REVIEW_REQUEST_BYTES + 1)
+            assert await answer("PUT", mask, too_long) == "413 A request may have at most 8 MiB."
+            for prompt in prompts:
+                refusal = await answer("POST", f"{picture}/prompt?token=t", prompt.encode())
+                assert refusal.startswith("400 A prompt is JSON with a box and at most 256 clicks")
+
+    asyncio.run(ask())
+    assert not (tmp_path / "examples").exists()
 
 
 def test_a_folder_of_a_labelling_tool_is_copied_from_and_never_changed(
@@ -94,17 +143,36 @@ def test_an_example_of_the_user_is_copied_aside_before_the_page_removes_it(
 
 
 @contextmanager
-def review_server(masks: Path, port: int) -> Iterator[None]:
-    """The command, which is killed in the end."""
+def review_server(masks: Path, port: int) -> Iterator[str]:
+    """Yields the address that the command prints, and kills it in the end."""
     with subprocess.Popen(
         [sys.executable, "-m", "gwm", "review", str(masks), f"port={port}"], stderr=subprocess.PIPE
     ) as server:
         try:
             while b"open http" not in (line := server.stderr.readline()):
                 assert line
-            yield
+            yield line.split()[2].decode()
         finally:
             server.kill()
+
+
+@pytest.mark.slow
+def test_another_process_is_refused_without_the_printed_token(spotted_masks: Path, tmp_path: Path) -> None:
+    masks = shutil.copytree(spotted_masks, tmp_path / "masks")
+    with review_server(masks, free_port()) as address:
+        origin, token = address.split("/?token=")
+        name = requests.get(f"{origin}/pictures?token={token}", timeout=600).json()["pictures"][0]["id"]
+        for path in ("/", "/pictures", f"/pictures/{name}/image", f"/pictures/{name}/mask"):
+            queries = ("", f"?token={token[:-1]}", f"?token={token}")
+            assert [requests.get(origin + path + each, timeout=600).status_code for each in queries] == [
+                403,
+                403,
+                200,
+            ]
+    assert len(token) >= 32
+    assert not [
+        path for path in tmp_path.rglob("*") if path.is_file() and token.encode() in path.read_bytes()
+    ]
 
 
 @pytest.fixture
@@ -126,7 +194,7 @@ def page() -> Iterator[Any]:
     ]
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=chromium, args=[*quiet, "--disable-sync"])
-        page, errors = browser.new_page(viewport={"width": 1280, "height": 800}), []
+        page, errors = browser.new_context(viewport={"width": 1280, "height": 800}).new_page(), []
         page.on("pageerror", lambda error: errors.append(error))
         page.set_default_timeout(120_000)
         yield page
@@ -191,8 +259,8 @@ def test_correct_undo_reload_restart_and_learn(
     (photos / "0.jpg").rename(photos / NAME)
     gwm.segment(photos, masks, model=spotted_masks / "model", frames=False)
     port, user = free_port(), Reviewer(page, tmp_path / "masks-examples")
-    with review_server(masks, port):
-        page.goto(f"http://127.0.0.1:{port}")
+    with review_server(masks, port) as address:
+        page.goto(address)
         user.wait()
         user.screenshot("opened")
         assert (page.get_by_role("button", name=NAME).count(), page.title()) == (1, "gwm: correct masks")
@@ -223,10 +291,13 @@ def test_correct_undo_reload_restart_and_learn(
         user.press("Enter", "b", "n")
     user.paint_spot()
     page.get_by_text("Not saved yet").wait_for()
-    with review_server(masks, port):
+    with review_server(masks, port) as new_address:
+        assert new_address != address
+        page.context.new_page().goto(new_address)
+        page.bring_to_front()
         user.wait()
         assert user.j_of_saved() > 0.85
-        page.reload()
+        page.goto(new_address)
         user.wait()
         assert page.inner_text("#count") == "4 examples"
         user.press("l")
@@ -259,22 +330,22 @@ def test_a_picture_says_that_it_is_being_computed_or_why_it_is_missing(
         held.pop().continue_()
         page.unroute(pattern)
 
-    with review_server(tmp_path / "masks", port):
-        page.route("**/mask", lambda route: held.append(route))
-        page.goto(f"http://127.0.0.1:{port}")
+    with review_server(tmp_path / "masks", port) as address:
+        page.route("**/mask*", lambda route: held.append(route))
+        page.goto(address)
         note.get_by_text(computing).wait_for()
         user.screenshot("computing")
-        release("**/mask")
+        release("**/mask*")
         user.wait()
         assert note.is_hidden()
 
-        page.route("**/before", lambda route: held.append(route))
+        page.route("**/before*", lambda route: held.append(route))
         user.press("Enter", "l")
         assert notes.all_inner_texts() == [computing] * 8
         user.screenshot("comparing")
         gone = photos / page.locator("#compared figcaption").last.inner_text()
         gone.rename(tmp_path / gone.name)
-        release("**/before")
+        release("**/before*")
         page.evaluate("filling")
         assert page.locator("#compared img").count() == 6
         assert ["cannot be shown" in text and gone.name in text for text in notes.all_inner_texts()] == [
