@@ -13,9 +13,12 @@ from gwm_model.models.interface import Capabilities, ModelKind
 if TYPE_CHECKING:  # it imports torch
     from gwm_model.inference.predictor import Predictor
 
+CAMERA_KEY = "camera_network"
+"""The key of a per-camera network, which an output stores as its weights alone."""
 KINDS = {
     "segmenter": "gwm_model.models.segmenter",
     COMPACT_KEY: "gwm_model.models.compact",
+    CAMERA_KEY: "gwm_model.models.camera",
 }
 """The module of each kind of model, by the key of its section in segmenter.json."""
 

@@ -176,9 +176,7 @@ def test_commands_import_no_library_that_they_may_not_need() -> None:
         "masks.job",
         "extras.export.export",
     )
-    imports = "\n".join(
-        f"import gwm.{module}" for module in (*around, "extras.recordings.students.predictors")
-    )
+    imports = "\n".join(f"import gwm.{module}" for module in (*around, "extras.recordings.students.job"))
     assert run_with_blocked({"torch", "scipy", "mlflow"}, imports) == ""
 
 

@@ -1,10 +1,15 @@
-"""gwm segment: images or videos -> mask shards, by a model that is given or that is trained on them first."""
+"""gwm segment: images or videos -> mask shards, by a model that is given or that is trained on them first.
+
+What only videos need is imported from `extras/recordings` once there is a video.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any, cast
+from functools import partial
+from typing import TYPE_CHECKING, Any, cast
 
-from gwm.commands.segment_plan import SegmentPlan, job_with_model, plan_segment
+from gwm.commands.segment_plan import FIRST_INPUTS, SegmentPlan, job_with_model, plan_segment
+from gwm.common.console import say
 from gwm.common.errors import GwmError
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
@@ -12,20 +17,29 @@ from gwm.engine.job_run import JobRun
 from gwm.engine.marking import marks_output
 from gwm.engine.run import Run, open_run
 from gwm.extras.adapt.layout import ADAPTATION
-from gwm.extras.recordings.report.section import recording_sections
-from gwm.extras.recordings.steps import VideoSteps
-from gwm.extras.recordings.students.job import StudentTraining
 from gwm.extras.render.cutout_writer import CutoutWriter, say_missing_cutouts
+from gwm.extras.render.overlays import write_overlays
+from gwm.extras.render.write_overlay import draw_small_part
 from gwm.formats import ownership
+from gwm.formats.camera_networks import CameraNetworks
+from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import ShardEntry
 from gwm.formats.model import Model, write_cached_logits
 from gwm.formats.validation import read_validation
+from gwm.masks.chunks import DrawOverlay
 from gwm.masks.flagged import flagged_summary
 from gwm.masks.image_files import FileWriter
 from gwm.masks.job import own_model, tidy_output, write_masks
 from gwm.masks.merging import record_merging
-from gwm.report.masks import write_segment_report
+from gwm.masks.unfinished_videos import unfinished_videos
+from gwm.report.masks import Section, write_segment_report
 from gwm.resume.shared_names import reserve_own_folder
+from gwm.resume.to_do import JobInputs
+from gwm.resume.videos import videos_of
+
+if TYPE_CHECKING:
+    from gwm.extras.adapt.plan import LearningPlan
+    from gwm.extras.adapt.steps import Step
 
 
 @marks_output
@@ -42,31 +56,30 @@ def segment_with_model(
     run: Run,
     plan: SegmentPlan,
     job: Job[SegmentConfig],
-    videos: VideoSteps | None = None,
     registration: Mapping[str, str] | None = None,
 ) -> dict[str, Any]:
     """Segments all inputs with a trained model, and writes the masks, the run's summary and its report."""
     inputs = plan.inputs
-    videos = videos or VideoSteps(run, plan.config, inputs)
     registration = registration or {}
     job = job.begin(inputs.root, plan.kept_types)
     reserve_own_folder(job.output, inputs.spec, inputs)
     plan.roi.keep_in(job.output)
     writers = file_writers(job)
     with run.start(job, plan.workload, unit="chunks") as running:
-        router = videos.students.router(running)
+        say_how_to_speed_up(job, plan)
+        draw_overlay = train_camera_networks(run, running, plan) if job.config.fast_path else None
         running.logger.use_model(cast("Model", job.model).sha256)
-        deferred = write_masks(running, inputs, writers, router)
-        tracks = videos.finish(running, deferred, writers)
+        write_masks(running, inputs, writers, draw_overlay)
+        tracks = track_objects(running, inputs) if job.config.write_objects else {}
         tidy_output(running, inputs, writers)
-        rendered = videos.render(running)
+        rendered = render_videos(running, plan)
         summary = running.write_summary(
             images=running.totals.num_rows,
             errors=running.totals.num_errors,
             **running.sum_up(),
             **flagged_summary(job.output, running.entries),
             **record_merging(running),
-            **videos.check(running),
+            **check_recordings(running, inputs),
             **rendered,
             **validation_of(job, running.entries),
             **{**registration, **tracks},
@@ -74,7 +87,7 @@ def segment_with_model(
     check_coverage(running, plan, summary)
     if running.totals.num_rows and not job.config.cutouts:
         say_missing_cutouts(job.output)
-    sections = recording_sections(running, inputs)
+    sections = report_sections(running, inputs)
     write_segment_report(job, summary, running.entries, inputs, sections=sections, executor=running.executor)
     return summary
 
@@ -89,18 +102,91 @@ def file_writers(job: Job[SegmentConfig]) -> list[FileWriter]:
     return writers
 
 
+def say_how_to_speed_up(job: Job[SegmentConfig], plan: SegmentPlan) -> None:
+    """Names `fast_path` if an instance head is about to look at every frame of new videos, only by default."""
+    if (
+        job.output.record.frames_as_stills
+        and cast("Model", job.model).capabilities.has_video_mode
+        and plan.config.fast_path is None
+        and not plan.config.needs_full_model
+        and plan.inputs.new_videos(job.output, FIRST_INPUTS)
+    ):
+        say(
+            "gwm: the instance head looks at every frame. For long videos of static cameras, fast_path=true in a "
+            "new output is many times faster, but finds objects only by dividing the foreground mask."
+        )
+
+
+def train_camera_networks(run: Run, running: JobRun, plan: SegmentPlan) -> DrawOverlay | None:
+    """Trains the per-camera networks that unfinished videos lack.
+
+    Returns what draws the default, small overlay videos along with the masks, unless they must wait for tracks.
+    """
+    videos = unfinished_videos(running, plan.inputs)
+    if not videos:
+        return None
+    from gwm.extras.recordings.students.job import StudentTraining, fits_small_overlays
+
+    job = running.job
+    training = StudentTraining(run, retries=plan.learning is None)  # else this command has just tried them
+    training.train(running, videos, on_motion="direct" in plan.contents and plan.config.makes_model)
+    has_small_overlays = job.config.write_files and plan.config.write_files is None
+    if has_small_overlays and not job.config.write_objects and fits_small_overlays(job, videos):
+        return partial(draw_small_part, job.output)
+    return None
+
+
+def track_objects(running: JobRun, inputs: JobInputs) -> dict[str, Any]:
+    """Tracks the objects of the videos that lack tracks; returns their part of the summary."""
+    videos = list(videos_of(inputs, running.job.output))
+    if not videos:
+        return {}
+    from gwm.extras.recordings.tracks.job import track_videos
+
+    return track_videos(running, videos)
+
+
+def render_videos(running: JobRun, plan: SegmentPlan) -> dict[str, Any]:
+    """Writes the missing overlay videos and cut-outs; returns their part of the summary."""
+    config = running.job.config
+    written: dict[str, Any] = {"overlays": {}}
+    if config.write_files:  # hours of video are drawn only if the user has set this option
+        written["overlays"] = write_overlays(running, plan.inputs, is_asked=plan.config.write_files is True)
+    if config.cutouts:
+        written["cutouts"] = write_overlays(running, plan.inputs, is_asked=True, cut_out=True)
+    return written
+
+
+def check_recordings(running: JobRun, inputs: JobInputs) -> dict[str, Any]:
+    """Checks the masks of new videos against their motion; returns what the summary says of per-camera networks."""
+    if not any(entry.is_video for entry in running.entries):
+        return {}
+    from gwm.extras.recordings.check import check_videos
+    from gwm.extras.recordings.students.records import fast_path_summary, records_by_video
+
+    records = records_by_video(running.job.output, running.entries)
+    check_videos(running, inputs, records)
+    return fast_path_summary(records, running.entries)
+
+
+def report_sections(running: JobRun, inputs: JobInputs) -> list[Section]:
+    """Returns what videos add to the report."""
+    if not any(entry.is_video for entry in running.entries):
+        return []
+    from gwm.extras.recordings.report.section import recording_sections
+
+    return recording_sections(running, inputs)
+
+
 def train_and_segment(run: Run, plan: SegmentPlan) -> dict[str, Any]:
     """Trains a model on the inputs themselves, unless an earlier run has, and then segments with it."""
-    videos = VideoSteps(run, plan.config, plan.inputs)
-    job, registration = obtain_model(run, plan, videos.students)
-    summary = segment_with_model(run, plan, job, videos, registration)
+    job, registration = obtain_model(run, plan)
+    summary = segment_with_model(run, plan, job, registration)
     ownership.delete_temporary_files(own_model(plan.config), ADAPTATION)
     return summary
 
 
-def obtain_model(
-    run: Run, plan: SegmentPlan, students: StudentTraining
-) -> tuple[Job[SegmentConfig], dict[str, str]]:
+def obtain_model(run: Run, plan: SegmentPlan) -> tuple[Job[SegmentConfig], dict[str, str]]:
     """Trains a model if needed; returns the segmentation job that uses it, and any error from registering the model."""
     config = plan.config
     if plan.learning is None:
@@ -108,7 +194,7 @@ def obtain_model(
         return plan.job, run.store_model(cast("Model", plan.job.model), 0, is_new=False)
     from gwm.extras.adapt.steps import learn  # with all that trains; a given model needs none of it
 
-    learned, summary = learn(run, plan.learning, students.train_before_model(plan.job, plan.learning))
+    learned, summary = learn(run, plan.learning, train_first_cameras(run, plan, plan.learning))
     if learned.logits:
         write_cached_logits(own_model(config), learned.logits)
     model = replace(cast("Model", learned.model), scale=max(config.input_scales))
@@ -117,6 +203,21 @@ def obtain_model(
     if "registration_error" in summary:
         return job, {"registration_error": summary["registration_error"]}
     return job, {}
+
+
+def train_first_cameras(run: Run, plan: SegmentPlan, learning: "LearningPlan") -> "list[Step] | None":
+    """Trains per-camera networks on motion. Returns the steps of a fallback model, or None if a full one is needed."""
+    job = plan.job
+    stored = CameraNetworks(job.output.url, job.values)
+    videos = plan.inputs.new_videos(None, FIRST_INPUTS)
+    steps = None
+    if stored.are_direct and learning.videos:
+        from gwm.extras.recordings.students.job import StudentTraining
+
+        steps = StudentTraining(run, retries=True).train_before_model(job, learning, plan.inputs, videos)
+    if not Dataset.found(job.output.url):  # a killed run may have trained for other videos or options
+        stored.keep_only((video.source.name, video.keys) for video in videos)
+    return steps
 
 
 def check_coverage(running: JobRun, plan: SegmentPlan, summary: dict[str, Any]) -> None:

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from functools import cached_property, partial
+from functools import cache, cached_property
 from typing import TYPE_CHECKING
 
 from gwm.common.console import say
@@ -16,14 +16,12 @@ from gwm.engine.workload import Workload
 from gwm.extras.adapt.example_files import OF_OBJECTS, read_examples
 from gwm.extras.adapt.layout import ADAPTATION
 from gwm.extras.adapt.own_model import check_examples, check_learned, decided_by_learning, learning_plan
-from gwm.extras.recordings.students.job import trains_per_camera
-from gwm.extras.recordings.tracks.job import workload_with_tracking
 from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.job_states import recorded_states
 from gwm.formats.model import Model, check_finder, check_refinement
 from gwm.formats.record import read_record
-from gwm.formats.side_files import SIDE_FILES
+from gwm.formats.side_files import SIDE_FILES, STUDENTS
 from gwm.io import storage
 from gwm.masks.auto_tiles import with_chosen_tiles
 from gwm.masks.job import begins_with_video, masks_job, own_model
@@ -46,6 +44,8 @@ TILED_CHUNK_IMAGES_ON_GPU = 128
 """The images of a chunk with tiles on a GPU, which needs only seconds for them."""
 MAX_CHUNK_PIXELS = 2**26
 """The most pixels of a chunk's images at the scale that their model chooses, so that they fit into memory."""
+FIRST_INPUTS = 4096
+"""The videos among so many inputs get their per-camera networks before the command trains its own model."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -73,7 +73,16 @@ class SegmentPlan:
     def workload(self) -> Workload:
         """The remaining work: the masks and tracks that the output still lacks."""
         masks = Workload.left_of(self.job, self.inputs)
-        return workload_with_tracking(masks, self.config, partial(videos_of, self.inputs))
+        return replace(masks, is_small=cache(lambda: masks.is_small() and self._is_tracking_small()))
+
+    def _is_tracking_small(self) -> bool:
+        """Returns whether few of the videos that have their masks are still to be tracked."""
+        output = Dataset.found(self.config.output) if self.config.write_objects else None
+        if output is None or not (videos := list(videos_of(self.inputs, output))):
+            return True
+        from gwm.extras.recordings.tracks.job import are_few_undetected  # photographs need none of it
+
+        return are_few_undetected(output, self.config.tracks, videos)
 
 
 def plan_segment(config: SegmentConfig, inputs: JobInputs | None = None) -> SegmentPlan:
@@ -200,13 +209,24 @@ def _identifying_values(
     contents: dict[str, Scalar] = {}
     if config.examples is not None:
         contents["examples_sha256"] = examples_sha256
-    if existing:
-        is_per_camera = bool(existing.record.number("direct"))
-    else:
-        is_per_camera = trains_per_camera(config, inputs, own_model(config))
+    is_per_camera = existing.record.number("direct") if existing else _trains_per_camera(config, inputs)
     if is_per_camera:
         contents["direct"] = True
     return contents
+
+
+def _trains_per_camera(config: SegmentConfig, inputs: JobInputs) -> bool:
+    """Returns whether a new output gets per-camera networks that are trained on motion.
+
+    It gets none if a model or examples are given, or if its own model's training has begun on videos without them.
+    """
+    is_fast_by_default = not (config.cutouts or config.needs_full_model)
+    wants_fast_path = is_fast_by_default if config.fast_path is None else config.fast_path
+    if not wants_fast_path or config.model or config.examples:
+        return False
+    if not Dataset.found(own_model(config)) or storage.list_folder(storage.join(config.output, STUDENTS)):
+        return True
+    return not inputs.new_videos(None, FIRST_INPUTS)
 
 
 def _existing_model(config: SegmentConfig, inputs: JobInputs, *, has_served: bool) -> Model | None:

@@ -33,7 +33,7 @@ from gwm_model.config import (
 from gwm_model.detector.objects import Category
 from gwm_model.images import InputSize, tile_zoom
 from gwm_model.models.interface import Capabilities
-from gwm_model.models.registry import kind_of, load_model
+from gwm_model.models.registry import CAMERA_KEY, kind_of, load_model
 from gwm_model.models.segmenter import CAPABILITIES as OF_SEGMENTER
 from gwm_model.stills import Downscaler
 
@@ -346,6 +346,14 @@ def open_predictor(config: SegmentConfig | EvaluateConfig, model: Model, device:
         tiles=tiles,
         min_confidence=getattr(config, "min_confidence", 0.0),  # AP is scored on all objects
     )
+
+
+def open_camera_network(url: str) -> "Predictor":
+    """Loads a per-camera network from the file of its weights onto the CPU. Raises GwmError if that is damaged."""
+    with tempfile.TemporaryDirectory(prefix="gwm-") as folder:
+        storage.download(url, Path(folder, WEIGHTS_FILE))
+        with parsing(url, "run gwm verify --repair, and then the command again"):
+            return kind_of({CAMERA_KEY: {}}).load(Path(folder))
 
 
 def open_object_finder(config: SegmentConfig | EvaluateConfig, model: Model, device: str) -> "ObjectFinder":

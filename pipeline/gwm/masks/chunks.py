@@ -5,13 +5,12 @@ ImageChunk | VideoChunk  ->  LoadedChunk  ->  PredictedChunk  ->  MaskedChunk
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 import numpy as np
 import numpy.typing as npt
 
-from gwm.config import SegmentConfig
-from gwm.engine.job import Job
+from gwm.formats.camera_networks import CameraNetwork
 from gwm.formats.flow_reader import VideoFlow
 from gwm.formats.masks import MaskRow
 from gwm.inputs.kinds import Source
@@ -31,45 +30,12 @@ if TYPE_CHECKING:  # it imports torch
 T = TypeVar("T")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FrameSpec:
-    """How to load a video's frames for a model: the input size, and whether sample or downscaled frames are needed."""
-
-    input_px: tuple[int, int]
-    needs_anchors: bool = False
-    """Whether the model chooses its foreground regions from anchor frames, which are samples of each shot."""
-    needs_pictures: bool = False
-    """Whether postprocessing reads the downscaled frames."""
-    decoding_share: float = 0.0
-    """The share of a chunk's time that decoding takes, where progress should show it."""
-
-
-class Route(Protocol):
-    """A way to segment a chunk of images: how to load them, load the model and make masks. It holds no weights."""
-
-    def frame_spec(self, job: Job[SegmentConfig], size_px: tuple[int, int]) -> FrameSpec:
-        """Returns how to load the frames of a video of this size."""
-        ...
-
-    def load(self, job: Job[SegmentConfig], device: str, num_threads: int) -> "Network":
-        """Loads the neural network that segments the images onto a worker's device."""
-        ...
-
-    def encode(
-        self, job: Job[SegmentConfig], predicted: "PredictedChunk", roi: RegionsOfInterest
-    ) -> "MaskedChunk":
-        """Turns the neural network's outputs for a chunk of images into mask records. This needs no weights."""
-        ...
-
-
 @dataclass(slots=True, kw_only=True)
 class _BaseChunk(Unit):
     names: Sequence[str]
     """The names of the images, or the name of the video."""
     files: FrameList
     """Where the images are. For a video these are the frames of the chunk's whole window."""
-    route: Route
-    """The way in which the chunk is segmented, which a `Router` chooses."""
     inputs: Sequence[Source] = ()
     """The chunk's input images or its video, with their keys and columns."""
     archive: str | None = None
@@ -82,6 +48,7 @@ class ImageChunk(_BaseChunk):
 
     is_video: ClassVar[bool] = False
     as_stills: ClassVar[bool] = True
+    camera_network: ClassVar[None] = None
     ahead: Sequence[str] = ()
     """URLs of the following chunks' images, to be prefetched; only set in the first of several consecutive chunks."""
 
@@ -112,6 +79,8 @@ class VideoChunk(_BaseChunk):
     """Whether the worker that decodes this chunk also decodes the next one."""
     as_stills: bool = False
     """Whether each frame is segmented as a still image, so that the instance head finds its objects."""
+    camera_network: CameraNetwork | None = None
+    """The per-camera network that segments the frames in place of the job's model, if they have one."""
 
 
 Chunk = ImageChunk | VideoChunk
@@ -171,6 +140,10 @@ class Regions:
     detections: Sequence["DetectorOutput"] = ()
     """The outputs of a model that predicts only objects, which has none of the above."""
 
+    def probabilities(self) -> list[npt.NDArray[np.float32]]:
+        """Returns each image's foreground probability [h, w], however it was sent."""
+        return [*self.object_probability, *(each.dense() for each in self.sparse_probability)]
+
 
 @dataclass(slots=True)
 class ChunkWithData(WithData):
@@ -205,11 +178,11 @@ class MaskedChunk(ChunkWithData):
 
     masks: list[MaskRow]
     files: dict[str, bytes] = field(default_factory=dict)
-    """Other files that the route has made, by URL. They are written before the shard."""
+    """Other files of the chunk, by URL. They are written before the shard."""
 
 
-Network = Callable[[LoadedChunk], PredictedChunk]
-"""A route's loaded network."""
+DrawOverlay = Callable[[VideoChunk, LoadedImages, Sequence[MaskRow]], dict[str, bytes]]
+"""Draws a chunk's masks over its frames, which have their `small_size`; returns the files to write, by URL."""
 
 
 def watched_regions(chunk: Chunk, loaded: LoadedImages, roi: RegionsOfInterest) -> list[Mask | None]:

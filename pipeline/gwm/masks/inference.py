@@ -13,13 +13,16 @@ from gwm.common.torch_setup import set_up_torch
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.resources import torch_device
+from gwm.formats.camera_networks import CameraNetwork, CameraNetworks
 from gwm.formats.masks import MaskRow, encode_mask, frame_path, instance_columns, mask_columns
-from gwm.formats.model import Model, open_predictor, read_cached_logits
+from gwm.formats.model import Model, is_fallback, open_camera_network, open_predictor, read_cached_logits
 from gwm.formats.objects import without_ids
 from gwm.formats.rle import encode_labels
 from gwm.io import storage
+from gwm.masks.camera_masks import camera_rows
 from gwm.masks.chunks import (
     Chunk,
+    DrawOverlay,
     LoadedChunk,
     LoadedImages,
     MaskedChunk,
@@ -51,6 +54,10 @@ TILES_AT_ONCE = 512
 """Images with about so many tiles in all are decoded together, and share batches."""
 OPACITIES = 16
 """Number of alpha levels in `alpha_png`; few levels keep soft edges small when compressed."""
+FALLBACK_MODEL_WARNING = (
+    "gwm: some inputs get their masks from a fallback model, which was trained in seconds on the static cameras. For "
+    "better masks, train a model on these inputs with gwm adapt, and give it as model= with a new output."
+)
 
 
 def predictor_of(job: Job[SegmentConfig], device: str, num_threads: int) -> Predictor:
@@ -81,16 +88,23 @@ def video_predictor_of(job: Job[SegmentConfig], device: str, num_threads: int) -
     return cast("VideoPredictor", predictor_of(job, device, num_threads))
 
 
-class ModelNetwork:
-    """The job's model on a worker's device; calling it runs inference on a chunk of images."""
+class ChunkPredictor:
+    """Runs inference on chunks of images on a worker's device, with the job's model or a chunk's per-camera network."""
 
-    def __init__(
-        self, job: Job[SegmentConfig], device: str, num_threads: int, notes: Sequence[str] = ()
-    ) -> None:
+    def __init__(self, job: Job[SegmentConfig], device: str, num_threads: int, *, keeps_frames: bool) -> None:
+        """With `keeps_frames`, the frames that have the size of the small overlay go on to postprocessing."""
+        set_up_torch(num_threads, device)
+        self._job = job
         self._config = job.config
-        self._notes = notes
+        self._device = device
+        self._num_threads = num_threads
+        self._keeps_frames = keeps_frames
         self._roi = RegionsOfInterest.of(job.output)
-        self._predictor = replace(predictor_of(job, device, num_threads), progress=self._show_progress)
+        self._model: Predictor | None = None
+        self._camera: tuple[CameraNetwork, Predictor] | None = None
+        """The per-camera network that was used last."""
+        self._notes = [FALLBACK_MODEL_WARNING] if is_fallback(str(job.config.model)) else []
+        """The messages for a chunk that the job's model segments."""
         self._describes_objects = (
             job.config.write_objects and cast("Model", job.model).capabilities.describes_objects
         )
@@ -101,27 +115,47 @@ class ModelNetwork:
         """The video and the first frame's position of the latest window: chunks that were decoded together."""
         self._decision_by_shot: dict[int, VideoDecision] = {}
         """Caches the foreground decision of each shot in the latest video window, for the window's other chunks."""
+        may_need_no_model = CameraNetworks(job.output.url, job.values).are_direct
+        if not may_need_no_model:
+            self._predictor_for(None)
 
     def __call__(self, unit: LoadedChunk) -> PredictedChunk:
         """Runs inference on a chunk of decoded images; returns the outputs, and any pixels that are still needed."""
         chunk = unit.chunk
         loaded = unit.loaded
-        chunk.notes = [*chunk.notes, *self._notes]
-        num_tiles = self._predictor.tiles**2 if chunk.as_stills else 1
+        predictor = self._predictor_for(chunk.camera_network)
+        num_tiles = predictor.tiles**2 if chunk.as_stills else 1
         further_passes = num_tiles - 1  # PASSES_PER_IMAGE is that of an image with one tile
         num_images = len(loaded.errors)  # a readable image has an empty entry
         self._expected_passes = (PASSES_PER_IMAGE + further_passes) * num_images
         self._num_passes = 0
-        regions = as_regions(self._predict(chunk, loaded), with_masks=self._config.write_segments)
+        regions = as_regions(self._predict(predictor, chunk, loaded), with_masks=self._config.write_segments)
+        if chunk.camera_network:
+            Progress.within_unit(1.0, chunk.unit)
+        else:
+            chunk.notes = [*chunk.notes, *self._notes]
         pictures = loaded.pictures if self._needs_pictures(chunk, loaded, regions) else []
         kept = LoadedImages(
             sizes_px=loaded.sizes_px, errors=loaded.errors, pictures=pictures, for_alpha=loaded.for_alpha
         )
+        if self._keeps_frames and _has_direct_network(chunk):
+            kept.images = loaded.images
         # Soft edges resize the probability, and so need all of its values.
         if self._config.refines_apart and regions.is_refined and not self._config.write_alpha:
             sparse = [SparseMap.of(probability) for probability in regions.object_probability]
             regions = replace(regions, object_probability=(), sparse_probability=sparse)
         return PredictedChunk(chunk, kept, regions)
+
+    def _predictor_for(self, camera: CameraNetwork | None) -> Predictor:
+        """Returns a per-camera network, or for None the job's model. It loads one that is not in memory."""
+        if camera is None:
+            if self._model is None:
+                model = predictor_of(self._job, self._device, self._num_threads)
+                self._model = replace(model, progress=self._show_progress)
+            return self._model
+        if self._camera is None or self._camera[0] != camera:
+            self._camera = camera, open_camera_network(camera.url).to(self._device)
+        return self._camera[1]
 
     def _needs_pictures(self, chunk: Chunk, loaded: LoadedImages, regions: Regions) -> bool:
         """Returns whether postprocessing will read the downscaled images."""
@@ -139,13 +173,13 @@ class ModelNetwork:
         self._num_passes += num_passes
         Progress.within_unit(self._num_passes / self._expected_passes)
 
-    def _predict(self, chunk: Chunk, loaded: LoadedImages) -> Sequence[ModelOutput]:
-        """Runs the model on a chunk's readable images: as still images, or shot by shot in its video mode."""
+    def _predict(self, predictor: Predictor, chunk: Chunk, loaded: LoadedImages) -> Sequence[ModelOutput]:
+        """Runs a model on a chunk's readable images: as still images, or shot by shot in its video mode."""
         images = loaded.decoded or loaded.pictures
         watched = watched_regions(chunk, loaded, self._roi)
         if not isinstance(chunk, VideoChunk) or chunk.as_stills:
-            return predict_stills(self._predictor, images, watched)
-        predictor = cast("VideoPredictor", self._predictor)  # any other gets frames as still images
+            return predict_stills(predictor, images, watched)
+        predictor = cast("VideoPredictor", predictor)  # any other gets frames as still images
         outputs: list[NetworkOutput] = []
         for shot, decision in self._shot_decisions(predictor, chunk, loaded):
             flow = loaded.flow.pick(shot) if loaded.flow else None
@@ -175,6 +209,11 @@ class ModelNetwork:
             start = stop
 
 
+def _has_direct_network(chunk: Chunk) -> bool:
+    """Returns whether a chunk has a per-camera network that was trained on pseudo-labels."""
+    return chunk.camera_network is not None and not chunk.camera_network.is_distilled
+
+
 def predict_stills(
     predictor: Predictor, images: Sequence[Downscaled], watched: Sequence[Mask | None]
 ) -> list[ModelOutput]:
@@ -202,17 +241,14 @@ def as_regions(outputs: Sequence[ModelOutput], *, with_masks: bool = False) -> R
     )
 
 
-def _network_outputs(
-    predicted: PredictedChunk, config: SegmentConfig, *, is_refined: bool
-) -> list[NetworkOutput]:
+def _network_outputs(predicted: PredictedChunk, config: SegmentConfig) -> list[NetworkOutput]:
     """Converts a chunk's NumPy arrays back to network outputs. Those below `min_object_score` are emptied."""
     regions = predicted.regions
     outputs = []
-    probabilities = [*regions.object_probability, *(each.dense() for each in regions.sparse_probability)]
-    for index, probability in enumerate(map(torch.from_numpy, probabilities)):
+    for index, probability in enumerate(map(torch.from_numpy, regions.probabilities())):
         # Unless the regions are to be written, only the foreground is sent, and it stands in for them.
         masks = torch.from_numpy(regions.masks[index]) if len(regions.masks) else probability[None]
-        outputs.append(NetworkOutput(masks, None, probability, is_refined=is_refined))
+        outputs.append(NetworkOutput(masks, None, probability, is_refined=regions.is_refined))
     if predicted.chunk.as_stills:
         for index, raw_objects in enumerate(regions.raw_objects):
             outputs[index] = replace(outputs[index], raw_objects=raw_objects, tiles=int(config.tiles or 1))
@@ -224,13 +260,19 @@ def _network_outputs(
 
 
 def postprocess_chunk(
-    predicted: PredictedChunk, config: SegmentConfig, roi: RegionsOfInterest, *, is_refined: bool
+    predicted: PredictedChunk,
+    config: SegmentConfig,
+    roi: RegionsOfInterest,
+    draw_overlay: DrawOverlay | None = None,
 ) -> MaskedChunk:
-    """Turns a chunk's outputs into masks; `is_refined` says that its probabilities follow the images' edges already."""
+    """Turns a chunk's outputs into masks, and draws these over the chunk's frames if they were kept for that."""
     chunk = predicted.chunk
     loaded = predicted.loaded
+    if isinstance(chunk, VideoChunk) and _has_direct_network(chunk):
+        rows = camera_rows(predicted, roi)
+        return MaskedChunk(chunk, rows, draw_overlay(chunk, loaded, rows) if draw_overlay else {})
     detections = predicted.regions.detections
-    outputs: Sequence[ModelOutput] = detections or _network_outputs(predicted, config, is_refined=is_refined)
+    outputs: Sequence[ModelOutput] = detections or _network_outputs(predicted, config)
     sizes_px = loaded.readable(loaded.sizes_px)
     watched = watched_regions(chunk, loaded, roi)
     columns = object_masks(

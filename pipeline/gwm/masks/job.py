@@ -19,15 +19,14 @@ from gwm.formats.model import Model, model_description, refinement_for
 from gwm.formats.record import DatasetRecord, read_record
 from gwm.inputs.files import READ_AT_ONCE
 from gwm.io import storage
+from gwm.masks.chunks import DrawOverlay
 from gwm.masks.image_files import FileWriter, WriteLostFiles
 from gwm.masks.load_chunk import LoadChunk
 from gwm.masks.plan_chunks import PlanChunks
-from gwm.masks.routing import Router
 from gwm.masks.segment_images import RefineMasks, SegmentImages
 from gwm.masks.write_mask_shard import WriteMaskShard
 from gwm.resume.lost_files import lost_files
 from gwm.resume.to_do import JobInputs
-from gwm.resume.units import InputVideo
 from gwm_model.config import RefineConfig
 
 SLOW_JOB_S = 300.0
@@ -134,30 +133,29 @@ def own_model(config: SegmentConfig) -> str:
 
 
 def stages_of(
-    job: Job[SegmentConfig], router: Router | None = None, writers: Sequence[FileWriter] = ()
+    job: Job[SegmentConfig], writers: Sequence[FileWriter] = (), draw_overlay: DrawOverlay | None = None
 ) -> list[Stage[Any, Any]]:
     """Returns the pipeline stages that plan, decode and segment images and videos, and write their masks."""
-    refine = [RefineMasks(job)] if job.config.refines_apart else []
+    refine = [RefineMasks(job, draw_overlay)] if job.config.refines_apart else []
     return [
-        PlanChunks(job, router),  # images or a video -> chunks; reads packets
+        PlanChunks(job),  # images or a video -> chunks; reads packets
         LoadChunk(job),  # bound by the codec
-        SegmentImages(job, router),  # bound by the network, which every worker of its pool holds
+        SegmentImages(job, draw_overlay),  # bound by the network, which every worker of its pool holds
         *refine,  # postprocessing: bound by CPUs, and spread over all of them
         WriteMaskShard(job, writers),  # bound by storage
     ]
 
 
 def write_masks(
-    running: JobRun, images: JobInputs, writers: Sequence[FileWriter], router: Router
-) -> list[InputVideo]:
-    """Segments the inputs that have no masks yet; returns the videos that `router` has put off until later."""
-    outcomes = running.units(lambda: stages_of(for_workers(running.job), router, writers), images)
-    waiting: dict[str, InputVideo] = {}
-    for outcome in outcomes:
-        waiting |= {video.source.name: video for video in outcome.waiting}
+    running: JobRun,
+    images: JobInputs,
+    writers: Sequence[FileWriter] = (),
+    draw_overlay: DrawOverlay | None = None,
+) -> None:
+    """Segments the inputs that have no masks yet, with the job's model and the output's per-camera networks."""
+    for _ in running.units(lambda: stages_of(for_workers(running.job), writers, draw_overlay), images):
         if _may_gain_from_distilling(running):
             say_once(TRY_DISTILL)
-    return [*waiting.values()]
 
 
 def _may_gain_from_distilling(running: JobRun) -> bool:

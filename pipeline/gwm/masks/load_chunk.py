@@ -6,7 +6,7 @@ copies of frames or still images. A *window* is a few consecutive chunks of a vi
 
 import math
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any, cast
 
 import numpy as np
@@ -18,6 +18,7 @@ from gwm.config import DecodeLimits, SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.planning import clip_spans
 from gwm.engine.stage import Stage
+from gwm.formats.camera_networks import distilled_input_px
 from gwm.formats.flow_reader import read_video_flow
 from gwm.formats.manifest import input_versions
 from gwm.inputs.checksums import UNKNOWN, checksum, checksum_of_bytes
@@ -25,9 +26,10 @@ from gwm.inputs.files import is_bucket_object, read_if_small
 from gwm.inputs.kinds import Source, is_web, member_at
 from gwm.inputs.sandbox import decoding_notes, each_sandboxed, sandboxed
 from gwm.inputs.web import Downloads, Fetched
-from gwm.masks.chunks import Chunk, FrameSpec, ImageChunk, LoadedChunk, LoadedImages, VideoChunk
+from gwm.masks.chunks import Chunk, ImageChunk, LoadedChunk, LoadedImages, VideoChunk
 from gwm.media.frames import FrameList, channels_last
 from gwm.media.images import downscale_fetched, read_downscaled_and_resized
+from gwm.media.sizes import small_size
 from gwm.media.video import Frames, MissingFramesError, close_video
 from gwm_model.flow.shots import find_shots
 from gwm_model.images import Downscaled, Image, InputSize, as_pixels, downscaled_size, encode_image
@@ -41,6 +43,19 @@ OBJECTS_AHEAD = 8
 PIXELS_AT_ONCE = 2**23
 """Frames that are read as still images are decoded at their full size, in groups of so many pixels. For each larger
 group, the decoding process would map new memory, which takes nearly as long as decoding it."""
+CAMERA_DECODING_SHARE = 1 / 3
+"""Beside so small a model as a per-camera network, decoding is a third of a chunk's work, and progress shows it."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FrameSpec:
+    """How to load a video's frames for a model: the input size, and whether sample or downscaled frames are needed."""
+
+    input_px: tuple[int, int]
+    needs_anchors: bool = False
+    """Whether the model chooses its foreground regions from anchor frames, which are samples of each shot."""
+    needs_pictures: bool = False
+    """Whether postprocessing reads the downscaled frames."""
 
 
 class LoadChunk(Stage[Chunk, LoadedChunk]):
@@ -101,7 +116,7 @@ class ChunkLoader:
     def _load_video_chunk(self, chunk: VideoChunk) -> LoadedImages:
         """Returns a chunk's frames, with their flow if the job uses it. Closes the video unless a chunk follows."""
         start = chunk.start - chunk.window_start
-        spec = chunk.route.frame_spec(self._job, (chunk.height_px, chunk.width_px))
+        spec = self._frame_spec(chunk)
         if spec.needs_anchors and not chunk.as_stills:
             window = chunk.video, chunk.window_start
             if window != self._window:
@@ -118,9 +133,22 @@ class ChunkLoader:
         if self._config.flow is not None:
             frame_numbers = loaded.readable(chunk.frame_index)
             loaded.flow = read_video_flow(self._config.flow, chunk.names[0], frame_numbers)
-        if spec.decoding_share:
-            Progress.within_unit(spec.decoding_share, chunk.unit)
+        if chunk.camera_network:
+            Progress.within_unit(CAMERA_DECODING_SHARE, chunk.unit)
         return loaded
+
+    def _frame_spec(self, chunk: VideoChunk) -> FrameSpec:
+        """Returns how the model that segments a chunk needs its frames."""
+        size_px = chunk.height_px, chunk.width_px
+        if chunk.camera_network is None:
+            return FrameSpec(
+                input_px=self._model.inputs.for_image(*size_px),
+                needs_anchors=self._model.needs_anchors,
+                needs_pictures=self._config.loads_pictures,
+            )
+        if chunk.camera_network.is_distilled:
+            return FrameSpec(input_px=distilled_input_px(self._model.inputs, size_px))
+        return FrameSpec(input_px=small_size(*size_px))
 
     def _close_video(self, chunk: VideoChunk) -> None:
         """Frees the cached window, and the decoder of the chunk's video."""

@@ -27,6 +27,7 @@ from gwm.engine.planning import (
     whole_unit,
 )
 from gwm.engine.stage import Stage
+from gwm.formats.camera_networks import CameraNetworks
 from gwm.formats.dataset import unit_id
 from gwm.formats.manifest import ShardEntry, input_key, input_versions, write_part
 from gwm.formats.names import cutout_url, delete_image_files, delete_video, overlay_url
@@ -36,12 +37,11 @@ from gwm.inputs.kinds import TIFF_SUFFIXES, Source, suffix_of
 from gwm.inputs.layouts import frames_by_video
 from gwm.inputs.metadata_files import described_members
 from gwm.masks.chunks import Chunk, ImageChunk, VideoChunk
-from gwm.masks.routing import Router
 from gwm.media.ffmpeg.index import VideoIndex
 from gwm.media.frames import FrameList, all_frames
 from gwm.media.runs import MOST_UNITS, RUN_FRAMES, WINDOW_CHUNKS, keyframes_before
 from gwm.resume.corrections import corrected_shard
-from gwm.resume.units import Input, InputVideo, Outcome, Unit
+from gwm.resume.units import Input, Unit
 from gwm.roi import RegionsOfInterest
 
 WHOLE_VIDEO = 2**31
@@ -63,19 +63,17 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
     """The stage that splits inputs into chunks, and yields the chunks that are not finished yet.
 
     A video's chunk lists all frames of its window, a group of chunks that are decoded together (`LoadChunk`). An
-    unreadable video fails as one unit; so does the missing end of a truncated file, whose earlier frames are used. A
-    video that the router defers is returned as `waiting`.
+    unreadable video fails as one unit; so does the missing end of a truncated file, whose earlier frames are used.
     """
 
     resources = WAITS_FOR_STORAGE
 
-    def __init__(self, job: Job[SegmentConfig], router: Router | None = None) -> None:
+    def __init__(self, job: Job[SegmentConfig]) -> None:
         self._job = job
         self._config = job.config
         self._output = job.output
         self._fingerprint = job.unit_fingerprint
-        self._router = router or Router()
-        self._default_route = self._router.default  # once, on the driver: it may read the model's files
+        self._cameras = CameraNetworks(job.output.url, job.values)
         self._roi = RegionsOfInterest.of(job.output)
 
     def work(self, unit: Input) -> Iterator[UnitGroup[Chunk]]:
@@ -100,13 +98,11 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
             settled = {}
             plans = self._plans_as_begun(source, whole, begun=())
 
-        deferred = self._route_videos(plans, whole.keys) if unfinished else []
-        if deferred:
-            yield [Outcome(status="skipped", num_units=0, waiting=deferred)]
-            return
         for chunks in _chunks_by_video(plans):
             if any(chunk.unit not in settled for chunk in chunks):
                 self._delete_overlays(chunks[0].inputs[0])
+                if self._config.fast_path:
+                    self._assign_camera_networks(chunks, whole.keys)
         yield from in_runs(self.name(), whole, plans, settled)
 
     def _update_kept_columns(
@@ -187,7 +183,6 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
             source=name,
             names=[source.name for source in sources],
             files=FrameList(kind="files", urls=tuple(source.url for source in sources)),
-            route=self._default_route,
             inputs=sources,
             archive=archive,
         )
@@ -247,7 +242,6 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
                     source=source.name,
                     names=[source.name],
                     files=window_files[window],
-                    route=self._default_route,
                     frame_index=selected[start:stop].tolist(),
                     pts_s=() if index.start_s is None else index.pts_s[selected[start:stop]].tolist(),
                     look=index.look if files.kind == "video" else None,
@@ -268,18 +262,14 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
         end = Unit(unit=unit_id(video, "end"), source=source.name)
         return chunks, missing_end(self.name(), end, index), keyframes_before(index)
 
-    def _route_videos(self, plans: Sequence[Plan[Chunk]], keys: bytes) -> list[InputVideo]:
-        """Sets the `route` (the model) of each video's chunks; returns the videos that the router defers instead."""
-        deferred = []
-        for chunks in _chunks_by_video(plans):
-            video = InputVideo(chunks[0].inputs[0], keys)
-            routes = self._router.route(video, chunks)
-            if routes is None:
-                deferred.append(video)
-                continue
-            for chunk, route in zip(chunks, routes, strict=True):
-                chunk.route = route
-        return deferred
+    def _assign_camera_networks(self, chunks: Sequence[VideoChunk], keys: bytes) -> None:
+        """Gives a per-camera network to each of a video's chunks in which all frames have one."""
+        num_frames = sum(len(chunk.frame_index) for chunk in chunks)
+        networks = self._cameras.of_frames(chunks[0].source, keys, chunks[0].video, num_frames)
+        for chunk in chunks:
+            of_chunk = networks[chunk.start : chunk.start + len(chunk.frame_index)]
+            if all(of_chunk):
+                chunk.camera_network = of_chunk[0]
 
     def _delete_overlays(self, source: Source) -> None:
         """Deletes a video's overlay and cut-out before more of its masks are computed, so that they are redrawn."""

@@ -59,6 +59,8 @@ class InputVideo(NamedTuple):
 
     source: Source
     keys: bytes
+    has_masks: bool = False
+    """Whether an earlier run has segmented some of its frames."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -238,8 +240,6 @@ class Outcome(Timed):
     """Pairs of frames with flow."""
     num_noai: int = 0
     """The number of images that have no mask because their servers opt out (`decode.skip_noai`)."""
-    waiting: Sequence[InputVideo] = ()
-    """Videos that were not planned, because another step of the command must see them first."""
     notes: Sequence[str] = ()
     """Messages for the driver to print, because a worker's own output does not reach the user."""
 

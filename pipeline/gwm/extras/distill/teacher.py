@@ -26,7 +26,6 @@ from gwm.formats.record import read_record
 from gwm.formats.rle import decode_in_box
 from gwm.io import storage
 from gwm.masks.job import masks_job, write_masks
-from gwm.masks.routing import Router
 from gwm.resume.to_do import JobInputs
 from gwm_model.config import CONFIG_FILE, RefineConfig
 from gwm_model.detector.compact.labels import (
@@ -210,7 +209,7 @@ def label_sample(
     with run.start(
         job, Workload.left_of(job, inputs), unit="chunks", is_last=False, shown_in=plan.config.output
     ) as running:
-        write_masks(running, inputs, (), Router())
+        write_masks(running, inputs)
     shards = [entry.unit for entry in job.output.table() if entry.num_rows]
     return replace(sample, labels=job.output, shards=shards)
 

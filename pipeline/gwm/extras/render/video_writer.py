@@ -25,9 +25,6 @@ from gwm.media.ffmpeg.index import FPS, SLOWEST_BYTES_PER_S, Look
 from gwm.media.video import open_video
 from gwm_model.images import Image
 
-MAX_SIDE_PX = 4096
-"""The longest side of an H.264 video that players accept."""
-SMALL_SIDE_PX = 640
 TICKS_PER_S = 90_000
 """The rate of the video's clock, which is exact for the usual frame rates, including 30000/1001."""
 BT709 = 1
@@ -85,23 +82,6 @@ SOUNDS = frozenset({"aac", "mp3", "opus", "flac"})
 COPIED = {"mp4": SOUNDS, "mov": {"aac", "alac", "mp3", "pcm_s16le", "pcm_s24le"}, "webm": {"opus", "vorbis"}}
 """The audio codecs that are copied unchanged, by container. Any other is re-encoded as AAC, or as Opus in WebM."""
 SAMPLES_PER_S = 48_000
-
-
-def video_size(height_px: int, width_px: int, side_px: float = MAX_SIDE_PX) -> tuple[int, int]:
-    """Returns the height and width at which frames of this size are encoded as H.264, at most about `side_px`.
-
-    Both are even, because the codec stores colours at half the resolution.
-    """
-    scale = min(1.0, side_px / max(height_px, width_px))
-    return max(2, 2 * round(height_px * scale / 2)), max(2, 2 * round(width_px * scale / 2))
-
-
-def small_size(height_px: int, width_px: int) -> tuple[int, int]:
-    """Returns the height and width of the default, small overlay for frames of this size.
-
-    Student models learn from frames of this size too, so one decoding serves both.
-    """
-    return video_size(height_px, width_px, SMALL_SIDE_PX)
 
 
 class VideoWriter:

@@ -1,8 +1,8 @@
 """Renders a video's overlay: the video as players show it, with its masks drawn over it or its object cut out.
 
-An overlay is encoded in parts, one for each shard, which are then joined. A segmentation route may draw the parts while
-it makes the masks. Any other part needs a second decoding of the video, because tracks are computed later and
-full-sized frames are too large to pass between stages.
+An overlay is encoded in parts, one for each shard, which are then joined. Where a per-camera network makes the
+masks, `draw_small_part` may draw the parts at once. Any other part needs a second decoding of the video, because
+tracks are computed later and full-sized frames are too large to pass between stages.
 """
 
 import math
@@ -31,7 +31,6 @@ from gwm.extras.render.cutouts import cut_out_pixels
 from gwm.extras.render.mask_runs import MaskRuns
 from gwm.extras.render.video_writer import (
     H264,
-    MAX_SIDE_PX,
     TRANSPARENT,
     Encoding,
     PartEncoder,
@@ -39,8 +38,6 @@ from gwm.extras.render.video_writer import (
     VideoWriter,
     copy_sound,
     encoding_errors,
-    small_size,
-    video_size,
 )
 from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
@@ -52,12 +49,14 @@ from gwm.inputs.files import with_size
 from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
+from gwm.masks.chunks import LoadedImages, VideoChunk
 from gwm.masks.plan_chunks import chunk_sizes, chunk_units, index_of, input_unit, numbered_unit
 from gwm.media.ffmpeg.index import FPS, Look, VideoIndex
 from gwm.media.frames import FrameList, all_frames, channels_last, closing_video
 from gwm.media.legend import class_colours, draw_legend
 from gwm.media.pictures import covered_shares, overlay, overlay_objects
 from gwm.media.runs import RUN_FRAMES
+from gwm.media.sizes import MAX_SIDE_PX, small_size, video_size
 from gwm.resume.units import Timed
 from gwm_model.detector.objects import Category
 from gwm_model.image_io.originals import Original
@@ -123,6 +122,17 @@ class Part:
         if keeps:
             ownership.write_bytes(url, encoded, ownership.proven)
         return encoded
+
+
+def draw_small_part(
+    output: Dataset, chunk: VideoChunk, loaded: LoadedImages, rows: Sequence[MaskRow]
+) -> dict[str, bytes]:
+    """Returns, by its URL, a chunk's part of the small overlay, from frames that were decoded at that size."""
+    if chunk.look is None:
+        return {}
+    url = part_url(output, chunk.source, chunk.unit, rows, small_size(chunk.height_px, chunk.width_px))
+    part = encode_part(map(channels_last, loaded.frames), loaded.readable(rows), chunk.look)
+    return {url: part} if part else {}
 
 
 def part_url(

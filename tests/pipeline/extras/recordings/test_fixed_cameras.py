@@ -24,11 +24,11 @@ from gwm.common.errors import DONE, GwmError
 from gwm.extras.adapt import plan, steps
 from gwm.extras.demo.scenes import write_video
 from gwm.extras.recordings import check
-from gwm.extras.recordings.students.predictors import mask_columns_of_student
 from gwm.extras.recordings.students.stages import Segment
-from gwm.extras.render import video_writer
 from gwm.formats.masks import decode_mask, encode_mask
 from gwm.formats.model import fresh_segmenter
+from gwm.masks.camera_masks import enlarged_mask_columns
+from gwm.media import sizes
 from gwm.resume.verify import verify
 from gwm_model.config import SegmenterConfig
 from gwm_model.extras.cameras import fallback_model, pseudo_label_training, teacher
@@ -149,9 +149,9 @@ def test_the_small_overlay_needs_no_second_decoding_and_grows_on_request(monkeyp
         with av.open("masks/a.mp4") as container:
             return [(frame.width, frame.time) for frame in container.decode()]
 
-    monkeypatch.setattr(video_writer, "SMALL_SIDE_PX", 48)
+    monkeypatch.setattr(sizes, "SMALL_SIDE_PX", 48)
     with monkeypatch.context() as patch:
-        patch.setattr("gwm.extras.render.write_overlay.encode_part", Mock(side_effect=AssertionError))
+        patch.setattr("gwm.media.frames.FrameList.stream", Mock(side_effect=AssertionError))
         assert segment("chunk_images=16") == DONE
     first, small = result(), shown()
     assert [width for width, _ in small] == [48] * 60
@@ -233,17 +233,17 @@ def test_a_still_scene_gets_a_student_that_finds_a_later_object():
 @pytest.mark.slow
 @pytest.mark.usefixtures("barely_trained")
 def test_on_a_gpu_frames_pass_the_backbone_in_batches():
-    frames, sizes = footage(60)[0], []
+    frames, batches = footage(60)[0], []
     pictures = [[encode_image(frames[n]), encode_image(frames[n + 1])] for n in range(0, 60, 2)]
     small = np.stack([thumbnail(frame.transpose(2, 0, 1)) for frame in frames[::2]])
     segmenter = fresh_segmenter(SegmenterConfig()).eval()
-    segmenter.backbone.register_forward_pre_hook(lambda _, given: sizes.append(len(given[0])))
+    segmenter.backbone.register_forward_pre_hook(lambda _, given: batches.append(len(given[0])))
     with pretended_gpu():
         trained = pseudo_label_training.train_student(
             teacher.Footage(pictures, small, [0] * 30, 120), segmenter.to("cuda")
         )
         assert trained.student.backgrounds.is_cuda
-        assert len(fallback_model.stack_examples(trained.examples)["maps"]) == sum(sizes) > 2 * len(sizes)
+        assert len(fallback_model.stack_examples(trained.examples)["maps"]) == sum(batches) > 2 * len(batches)
 
 
 @pytest.mark.usefixtures("barely_trained")
@@ -267,7 +267,7 @@ def test_enlarging_only_some_columns_gives_the_whole_mask(size):
         output = levels.T / np.float32(255)
         expected, found = (
             (cv2.resize(levels, size) > 127).T & watched,
-            mask_columns_of_student(output, size, watched),
+            enlarged_mask_columns(output, size, watched),
         )
         assert (found["mask_rle"], found["area_fraction"]) == (encode_mask(expected), expected.mean())
 

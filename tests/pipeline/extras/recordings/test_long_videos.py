@@ -22,17 +22,21 @@ from gwm.common.errors import DONE
 from gwm.config import DecodeLimits, FrameSelection, SegmentConfig
 from gwm.extras.adapt.motion import uncached_loader
 from gwm.extras.recordings.students import model_teacher
-from gwm.extras.recordings.students import records as student_records
 from gwm.extras.recordings.students.stages import Segment
+from gwm.formats import camera_networks
 from gwm.formats.flow_reader import FrameReader, open_flow_dataset
 from gwm.formats.model import Model
 from gwm.formats.validation import read_validation, write_validation
 from gwm.io import storage
+from gwm.masks import unfinished_videos
+from gwm.masks.plan_chunks import PlanChunks
 from gwm.resume.verify import verify
 from gwm.roi import RegionsOfInterest
 from gwm.training.batches import Share
 from gwm_model.config import ObjectiveConfig
 from gwm_model.extras.cameras import distillation
+from gwm_model.extras.cameras.student import Student
+from gwm_model.extras.cameras.training import TrainingResult
 from gwm_model.inference import postprocess
 from tests.helpers.paths import TESTS
 from tests.helpers.white_objects import (
@@ -188,8 +192,8 @@ def test_a_config_can_be_built_from_decode_limits_alone():
 
 @pytest.fixture
 def short_segments(monkeypatch):
-    monkeypatch.setattr(student_records, "MIN_DISTILLED_FRAMES", 100)
-    monkeypatch.setattr(student_records, "DISTILLED_SECTION_FRAMES", 32)
+    monkeypatch.setattr(camera_networks, "MIN_DISTILLED_FRAMES", 100)
+    monkeypatch.setattr(camera_networks, "DISTILLED_SECTION_FRAMES", 32)
     monkeypatch.setattr(model_teacher, "FRAMES_PER_CANDIDATE", 2)
     monkeypatch.setattr(distillation, "NUM_TRAINING_FRAMES", 8)
     monkeypatch.setattr(distillation, "STEPS_PER_FRAME", 10)
@@ -242,13 +246,87 @@ def test_an_interrupted_distillation_ends_in_the_same_bytes(monkeypatch):
 @pytest.mark.usefixtures("short_segments")
 def test_the_full_model_takes_over_where_distilling_lacks_memory(monkeypatch, seen, capsys):
     record()
-    with tarfile.open("videos.tar", "w") as archive:  # so it is found only while masks are planned
+    with tarfile.open("videos.tar", "w") as archive:
         archive.add("cam.mp4")
     monkeypatch.setattr(distillation, "distil", failing := Mock(side_effect=torch.OutOfMemoryError))
     assert segment(images="videos.tar") == DONE
     assert failing.call_count == 2, "it is retried first"
     assert "videos.tar/cam.mp4 will be segmented by the full model" in capsys.readouterr().err
     assert len(seen) == len(rows()) == 120
+
+
+@pytest.fixture
+def barely_distilled(short_segments, monkeypatch):
+    """Gives each segment an untrained student that has passed in its first section; returns the mock that does."""
+
+    def distil(frame_at, *_):
+        student = Student(torch.from_numpy(frame_at(0))[None])
+        return TrainingResult(student=student, agreements={0: [1.0]}, num_training_frames=1)
+
+    monkeypatch.setattr(distillation, "distil", mock := Mock(side_effect=distil))
+    return mock
+
+
+def ways():
+    return json.loads(Path("masks/summary.json").read_text())["ways"]
+
+
+def test_videos_in_archives_get_their_students_before_any_mask(barely_distilled, monkeypatch):
+    record("inputs/cam.mp4")
+    with tarfile.open("inputs/more.tar", "w") as archive:
+        archive.add("inputs/cam.mp4", "other.mp4")
+    cv2.imwrite("inputs/a.png", SCENERY)
+    with monkeypatch.context() as patch:
+        patch.setattr(PlanChunks, "work", Mock(side_effect=KeyboardInterrupt))
+        assert segment(images="inputs") == 130
+    assert barely_distilled.call_count == 2
+    assert segment(images="inputs") == DONE
+    assert barely_distilled.call_count == 2
+    assert ways() == {"cam.mp4": "distilled", "more.tar/other.mp4": "distilled"}
+
+
+@pytest.mark.variant
+@pytest.mark.usefixtures("barely_distilled")
+def test_the_search_for_videos_ends_in_a_corpus_of_photographs(monkeypatch):
+    monkeypatch.setattr(unfinished_videos, "MAX_IMAGES_IN_A_ROW", 2)
+    for name in ("a.mp4", "c.mp4", "e.mp4", "h.mp4"):
+        record(f"inputs/{name}")
+    for name in "bdfg":
+        cv2.imwrite(f"inputs/{name}.png", SCENERY)
+    Path("list.txt").write_text("\n".join(map(str, sorted(Path("inputs").iterdir()))))
+    assert segment(images="list.txt") == DONE
+    assert [*ways().values()] == ["distilled", "distilled", "distilled", "full"]
+
+
+@pytest.mark.variant
+def test_a_replacement_of_the_same_size_gets_a_student_of_its_own(barely_distilled):
+    record(title="first")
+    assert segment() == DONE
+    size = Path("cam.mp4").stat().st_size
+    record(title="other")
+    assert Path("cam.mp4").stat().st_size == size
+    assert segment() == DONE
+    assert barely_distilled.call_count == 2
+    assert ways() == {"cam.mp4": "distilled"}
+    assert not verify("masks")
+
+
+@pytest.mark.variant
+def test_a_begun_video_gets_a_new_student_for_a_damaged_one(barely_distilled, capsys):
+    record()
+    assert segment() == DONE
+    whole = shard_bytes("masks")
+    for path in Path("masks/shards").glob("*.parquet"):
+        if 0 in pq.read_table(path)["frame_index"].to_pylist():
+            path.unlink()
+    (weights,) = Path("masks/students").glob("*.safetensors")
+    weights.write_bytes(weights.read_bytes()[:-9])
+    assert segment() == 1
+    assert f"{weights.name} is damaged: run gwm verify --repair" in capsys.readouterr().err
+    main(["verify", "masks", "--repair"])
+    assert segment() == DONE
+    assert barely_distilled.call_count == 2
+    assert shard_bytes("masks") == whole
 
 
 @pytest.mark.usefixtures("short_segments")

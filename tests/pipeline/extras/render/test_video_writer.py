@@ -5,7 +5,8 @@ import av
 import numpy as np
 import pytest
 
-from gwm.extras.render.video_writer import FPS, VideoWriter, copy_sound, video_size
+from gwm.extras.render.video_writer import FPS, VideoWriter, copy_sound
+from gwm.media.sizes import video_size
 
 TIMES_S = {
     "one": [3.0],

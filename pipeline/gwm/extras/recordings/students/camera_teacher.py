@@ -10,7 +10,7 @@ from bisect import bisect_right
 from collections.abc import Container, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import compress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import numpy as np
 
@@ -20,19 +20,20 @@ from gwm.common.torch_setup import set_up_torch
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.planning import check_size
-from gwm.extras.recordings.students.cameras import group_by_view, record_url
-from gwm.extras.recordings.students.records import load_student, section_edges, serialise_student
+from gwm.extras.recordings.students.cameras import group_by_view
+from gwm.extras.recordings.students.records import serialise_student
 from gwm.extras.recordings.students.stages import CandidateFrame, Segment, SegmentGroup
-from gwm.extras.render.video_writer import small_size
 from gwm.formats import ownership
+from gwm.formats.camera_networks import CameraNetworks, section_edges
 from gwm.formats.dataset import Dataset
-from gwm.formats.model import Model, write_segmenter
-from gwm.formats.side_files import STUDENTS, SideFiles, StudentRecord
+from gwm.formats.model import Model, open_camera_network, write_segmenter
+from gwm.formats.side_files import SideFiles, StudentRecord
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
 from gwm.io.listing import in_order
 from gwm.media.frames import FrameList, all_frames, channels_last
 from gwm.media.runs import Numbers, keyframes_before
+from gwm.media.sizes import small_size
 from gwm.media.video import probe
 from gwm.resume.units import InputVideo
 from gwm.roi import RegionsOfInterest
@@ -40,6 +41,7 @@ from gwm_model.extras.cameras.views import MIN_VIEW_FRAMES, THUMBNAIL_PX, Thumbn
 from gwm_model.images import anchor_positions, decode_image, encode_image
 
 if TYPE_CHECKING:  # it imports torch, which the stages around the network do without
+    from gwm_model.extras.cameras.predictor import CameraPredictor
     from gwm_model.extras.cameras.training import TrainingResult
 
 SECTION_FRAMES = 512
@@ -72,6 +74,7 @@ class PseudoLabelTeacher:
     def __init__(self, job: Job[SegmentConfig], backbone_model: Model, examples_folder: str = "") -> None:
         """If there is an `examples_folder`, some groups store training frames for the fallback model in it."""
         self._job = job
+        self._stored = CameraNetworks(job.output.url, job.values)
         self._backbone_model = backbone_model
         self._examples_folder = examples_folder
         self._roi = RegionsOfInterest.given(job.config.decode)
@@ -101,7 +104,7 @@ class PseudoLabelTeacher:
                 )
             with_neighbours = [int(selected[position]) + step for position in positions for step in (0, 1)]
             yield Segment(
-                url=record_url(self._job, video, number),
+                url=self._stored.direct_record_url(video.source.name, video.keys, number),
                 video=video,
                 edges=edges,
                 is_last=edges[-1] == len(selected),
@@ -223,9 +226,10 @@ class PseudoLabelTeacher:
             num_frames=group.num_frames,
             roi=None if roi is None else roi.astype(np.float32),
         )
-        earlier = (
-            load_student(self._student_url(group.earlier_student), "cpu") if group.earlier_student else None
-        )
+        earlier = None
+        if group.earlier_student:
+            url = self._stored.weights_url(group.earlier_student)
+            earlier = cast("CameraPredictor", open_camera_network(url)).student
 
         def show_progress(done: float) -> None:
             Progress.within_unit(done + DECODING_PROGRESS_SHARE * (1 - done), group.name)
@@ -242,13 +246,10 @@ class PseudoLabelTeacher:
             return ""
         encoded = serialise_student(result.student)
         name = hashlib.sha256(encoded).hexdigest()[:32]
-        ownership.write_bytes(f"{self._student_url(name)}.safetensors", encoded, ownership.proven)
+        ownership.write_bytes(self._stored.weights_url(name), encoded, ownership.proven)
         if group.examples_url:
             ownership.write_bytes(group.examples_url, save(stack_examples(result.examples)), ownership.proven)
         return name
-
-    def _student_url(self, name: str) -> str:
-        return storage.join(self._job.output.url, STUDENTS, name)
 
 
 def num_candidates(num_frames: int) -> int:

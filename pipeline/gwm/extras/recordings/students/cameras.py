@@ -1,8 +1,7 @@
 """Groups segments of videos by camera and view, so that each group gets one per-camera network (*student*).
 
-This is for students that are trained on motion pseudo-labels. Each segment gets a record before its masks, and that
-record never changes. A *view* is a thumbnail of a camera's scenery, and a *setup* is a video's size together with its
-region of interest.
+This is for students that are trained on motion pseudo-labels. A *view* is a thumbnail of a camera's scenery, and a
+*setup* is a video's size together with its region of interest.
 """
 
 import math
@@ -11,14 +10,8 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import numpy as np
 
-from gwm.config import SegmentConfig
-from gwm.engine.job import Job
-from gwm.extras.recordings.students.records import read_segment_record
 from gwm.extras.recordings.students.stages import Segment, SegmentGroup
-from gwm.formats.dataset import unit_id
-from gwm.formats.side_files import STUDENTS, StudentRecord
-from gwm.io import storage
-from gwm.resume.units import InputVideo
+from gwm.formats.side_files import StudentRecord
 from gwm_model.extras.cameras.views import SAME_VIEW_DISTANCE, Thumbnail, view_distance
 
 MAX_GROUP_FRAMES = 24_576
@@ -27,30 +20,6 @@ MAX_GROUP_SEGMENTS = 48
 """It is also trained for at most about this many segments, however short they are."""
 MAX_VIEWS_COMPARED = 1024
 """A segment is compared with only this many views, the latest ones."""
-
-
-def uses_camera_students(job: Job[SegmentConfig]) -> bool:
-    """Tells whether the output was started with students that are trained on pseudo-labels."""
-    return bool(job.values.get("direct"))
-
-
-def record_url(job: Job[SegmentConfig], video: InputVideo, segment: int) -> str:
-    """Returns the URL of a segment's record, without the suffix. It does not depend on the model, which comes later."""
-    decode_options = [
-        f"{key}={value}" for key, value in sorted(job.values.items()) if key.startswith("decode.")
-    ]
-    name = unit_id(video.source.name, video.keys.hex(), segment, *decode_options)
-    return storage.join(job.output.url, STUDENTS, name)
-
-
-def camera_records(job: Job[SegmentConfig], video: InputVideo) -> list[StudentRecord]:
-    """Reads the records of all segments of a video. The list is empty while any of them is missing."""
-    records: list[StudentRecord] = []
-    while record := read_segment_record(record_url(job, video, len(records))):
-        records.append(record)
-        if record.is_last:
-            return records
-    return []
 
 
 def group_by_view(

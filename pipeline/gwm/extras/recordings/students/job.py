@@ -1,10 +1,10 @@
-"""Trains the per-camera networks (*students*) of `gwm segment`, and hands them to the masks job through a router.
+"""Trains the per-camera networks (*students*) of `gwm segment`, before the masks job, which finds them in the output.
 
 *Camera students* are trained on motion pseudo-labels, and others are distilled from the model. Each *segment* of a
 video gets a JSON *record*, which says which of its frames a student takes, or why none does.
 
-Two orders matter. Camera students are trained before the command's model, because a fallback model is enough if they
-segment all inputs. And videos that are found late get their students late, so that no listing delays the first mask.
+Camera students are trained even before the command's model, because a fallback model is enough if they segment all
+inputs.
 """
 
 from collections import Counter
@@ -22,10 +22,7 @@ from gwm.engine.resolve import for_workers
 from gwm.engine.run import Run
 from gwm.engine.workload import Workload
 from gwm.extras.recordings.students.camera_teacher import PseudoLabelTeacher
-from gwm.extras.recordings.students.cameras import camera_records, record_url, uses_camera_students
 from gwm.extras.recordings.students.model_teacher import ModelTeacher
-from gwm.extras.recordings.students.predictors import StudentRouter
-from gwm.extras.recordings.students.records import distils_model
 from gwm.extras.recordings.students.stages import (
     DistilStudent,
     LoadSegment,
@@ -36,12 +33,11 @@ from gwm.extras.recordings.students.stages import (
 )
 from gwm.extras.render.overlays import MAX_FRAMES
 from gwm.formats import ownership
-from gwm.formats.dataset import Dataset
+from gwm.formats.camera_networks import CameraNetworks
 from gwm.formats.model import Model, fresh_segmenter
-from gwm.formats.side_files import STUDENTS, SideFiles, StudentRecord
+from gwm.formats.side_files import StudentRecord
 from gwm.io import storage
 from gwm.io.listing import in_order
-from gwm.masks.routing import Router
 from gwm.resume.to_do import JobInputs
 from gwm.resume.units import InputVideo
 
@@ -49,8 +45,6 @@ if TYPE_CHECKING:  # they import all that trains, of which a given model needs n
     from gwm.extras.adapt.plan import LearningPlan
     from gwm.extras.adapt.steps import Step
 
-LISTED_AHEAD = 4096
-"""Masks wait until at most this many inputs are listed. Later videos, and archived ones, get students when found."""
 MAX_VIDEOS_WITHOUT_RAY = 64
 """One process cuts this many videos into segments sooner than Ray's workers would."""
 MAX_GROUPS_WITHOUT_RAY = 2
@@ -58,53 +52,21 @@ MAX_GROUPS_WITHOUT_RAY = 2
 PROGRESS_STEPS = 100
 """The progress bar counts the training of one student as this many steps."""
 OUT_OF_MEMORY = "the device has failed, or lacked memory"
-"""The reason in a segment's record. Earlier versions wrote it too, so it must not change."""
-
-
-def trains_per_camera(config: SegmentConfig, inputs: JobInputs, model_url: str) -> bool:
-    """Tells whether a new output gets camera students. `model_url` is where the command trains its own model.
-
-    It gets none if a model or examples are given, or if that training has already begun on videos without students.
-    """
-    is_fast_by_default = not (config.cutouts or config.needs_full_model)
-    wants_fast_path = is_fast_by_default if config.fast_path is None else config.fast_path
-    if not wants_fast_path or config.model or config.examples:
-        return False
-    if not Dataset.found(model_url) or storage.list_folder(storage.join(config.output, STUDENTS)):
-        return True
-    return not inputs.new_videos(None, LISTED_AHEAD)
+"""The reason in a segment's record. Stored records have it, so it must not change."""
 
 
 class StudentTraining:
-    """Trains the students of one command."""
+    """Trains the students that videos lack."""
 
-    def __init__(self, run: Run, config: SegmentConfig, inputs: JobInputs) -> None:
-        """`config` is as the user gave it."""
+    def __init__(self, run: Run, *, retries: bool) -> None:
+        """With `retries`, a video without masks is tried again if its training has run out of memory before."""
         self._run = run
-        self._config = config
-        self._inputs = inputs
-        self._out_of_memory: set[str] = set()
-        """The URLs of the segments whose training ran out of memory in this command."""
+        self._retries = retries
 
-    def train_before_model(self, job: Job[SegmentConfig], plan: "LearningPlan") -> "list[Step] | None":
-        """Trains camera students. Returns the steps that train a fallback model, or None if a full one is needed."""
-        videos = self._inputs.new_videos(None, LISTED_AHEAD)
-        steps = None
-        if uses_camera_students(job) and plan.videos:
-            steps = self._train_first_cameras(job, plan, videos)
-        if not Dataset.found(job.output.url):  # a killed run may have trained for other videos or options
-            current_records = {
-                f"{record_url(job, video, number)}.json"
-                for video, records in zip(videos, _camera_records_of(job, videos), strict=True)
-                for number in range(len(records))
-            }
-            SideFiles(job.output).remove_students(lambda url, _: url not in current_records)
-        return steps
-
-    def _train_first_cameras(
-        self, job: Job[SegmentConfig], plan: "LearningPlan", videos: Sequence[InputVideo]
+    def train_before_model(
+        self, job: Job[SegmentConfig], plan: "LearningPlan", inputs: JobInputs, videos: Sequence[InputVideo]
     ) -> "list[Step] | None":
-        """Trains students with the built-in model's backbone. Returns the fallback model's steps if that is enough.
+        """Trains camera students with the built-in backbone. Returns the fallback model's steps if that is enough.
 
         Otherwise it checks that the full training can run.
         """
@@ -112,7 +74,7 @@ class StudentTraining:
         from gwm.extras.recordings.students.fallback_model import train_fallback_model
 
         work = storage.join(plan.job.output.url, "work")
-        has_other_inputs = next(islice(self._inputs, len(videos), None), None) is not None
+        has_other_inputs = next(islice(inputs, len(videos), None), None) is not None
         may_use_fallback = not has_other_inputs and not job.config.tracking.registered_model
         builtin = Model.of(
             fresh_segmenter(plan.job.config.segmenter).eval(),
@@ -127,59 +89,27 @@ class StudentTraining:
         check(plan.job, (), plan.videos)
         return None
 
-    def router(self, running: JobRun) -> Router:
-        """Trains the students of the first new videos; returns a router that defers videos which still lack theirs."""
-        job = running.job
-        config = self._config
-        videos = self._inputs.new_videos(job.output, LISTED_AHEAD)
-        if (
-            videos
-            and job.output.record.frames_as_stills
-            and cast("Model", job.model).capabilities.has_video_mode
-            and config.fast_path is None
-            and not config.needs_full_model
-        ):
-            say(
-                "gwm: the instance head looks at every frame. For long videos of static cameras, fast_path=true in a "
-                "new output is many times faster, but finds objects only by dividing the foreground mask."
-            )
-        self.train(running, videos)
-        return StudentRouter(
-            job,
-            defers=True,
-            trains_cameras=self._trains_cameras(job),
-            draws_overlays=self._draws_overlays_with_masks(job, videos),
-        )
+    def train(self, running: JobRun, videos: Sequence[InputVideo], *, on_motion: bool) -> None:
+        """Trains the students of a job that has its model.
 
-    def _draws_overlays_with_masks(self, job: Job[SegmentConfig], videos: Sequence[InputVideo]) -> bool:
-        """Tells whether the default, small overlay videos are drawn along with the masks.
-
-        They are not if they must show tracks, or if they would be too long.
-        """
-        config = self._config
-        if config.write_files is not None or not job.config.write_files or config.write_objects:
-            return False
-        records = [record for of_video in _camera_records_of(job, videos) for record in of_video]
-        num_frames = sum(stop - start for record in records for start, stop in record.usable)
-        return len(videos) < LISTED_AHEAD and num_frames <= MAX_FRAMES
-
-    def train(self, running: JobRun, videos: Sequence[InputVideo]) -> Router:
-        """Trains the students that videos without masks lack; returns a router that defers nothing.
-
-        Camera students come first, and the model is distilled for the videos that get none of those.
+        With `on_motion`, camera students come first. The model is distilled for the videos that have none of those.
         """
         job = running.job
-        if self._trains_cameras(job) and not all(map(_are_final, _camera_records_of(job, videos))):
-            self._train_with(PseudoLabelTeacher(job, cast("Model", job.model)), videos, running)
+        model = cast("Model", job.model)
+        if on_motion:
+            pairs = zip(videos, _camera_records_of(job, videos), strict=True)
+            open_videos = [(video, records) for video, records in pairs if not (video.has_masks and records)]
+            if not all(self._are_final(records) for _, records in open_videos):
+                self._train_with(PseudoLabelTeacher(job, model), [video for video, _ in open_videos], running)
         pairs = zip(videos, _camera_records_of(job, videos), strict=True)
         without_student = [video for video, records in pairs if not any(record.usable for record in records)]
-        if without_student and distils_model(job):
+        if without_student and not model.needs_anchors:
             self._train_with(ModelTeacher(for_workers(job)), without_student, running)
-        return StudentRouter(job)
 
-    def _trains_cameras(self, job: Job[SegmentConfig]) -> bool:
-        """Tells whether this command trains camera students, which it only does if the user gave no model."""
-        return uses_camera_students(job) and self._config.makes_model
+    def _are_final(self, records: Iterable[StudentRecord]) -> bool:
+        """Tells whether a video has its records, and none of them is of a training that is tried again."""
+        reasons = [record.reason for record in records]
+        return bool(reasons) and not (self._retries and OUT_OF_MEMORY in reasons)
 
     def _train_with(
         self, teacher: TeacherProtocol, videos: Sequence[InputVideo], running: JobRun | None = None
@@ -188,9 +118,9 @@ class StudentTraining:
         if not videos:
             return True
         segments = self._plan_segments(teacher, videos, running)
-        untried = [segment for segment in segments if segment.url not in self._out_of_memory]
-        for segment, record in zip(untried, in_order(Segment.record, untried), strict=True):
-            if record and record.reason == OUT_OF_MEMORY:  # of an earlier command; no mask depends on it yet
+        may_retry = [segment for segment in segments if self._retries and not segment.video.has_masks]
+        for segment, record in zip(may_retry, in_order(Segment.record, may_retry), strict=True):
+            if record and record.reason == OUT_OF_MEMORY:
                 ownership.delete(f"{segment.url}.json", ownership.proven)
         groups = teacher.groups_to_train(segments)
         if groups:
@@ -247,20 +177,20 @@ class StudentTraining:
         for group in untrained.values():
             for segment in group.segments:
                 segment.write_record(reason=OUT_OF_MEMORY)
-                self._out_of_memory.add(segment.url)
 
 
-def _camera_records_of(job: Job[SegmentConfig], videos: Sequence[InputVideo]) -> list[list[StudentRecord]]:
-    """Reads the records of camera students for each video. A video's list is empty until it has all of them."""
-    if not uses_camera_students(job):
-        return [[] for _ in videos]
-    return list(in_order(partial(camera_records, job), videos))
+def fits_small_overlays(job: Job[SegmentConfig], videos: Sequence[InputVideo]) -> bool:
+    """Tells whether camera students segment so few frames of these videos that overlay videos are drawn by default."""
+    records = [record for of_video in _camera_records_of(job, videos) for record in of_video]
+    return sum(stop - start for record in records for start, stop in record.usable) <= MAX_FRAMES
 
 
-def _are_final(records: Iterable[StudentRecord]) -> bool:
-    """Tells whether a video has its records, and none of them is of a training that ran out of memory."""
-    reasons = [record.reason for record in records]
-    return bool(reasons) and OUT_OF_MEMORY not in reasons
+def _camera_records_of(
+    job: Job[SegmentConfig], videos: Sequence[InputVideo]
+) -> list[Sequence[StudentRecord]]:
+    """Reads the records of camera students for each video. A video has none until it has all of them."""
+    stored = CameraNetworks(job.output.url, job.values)
+    return list(in_order(lambda video: stored.direct_records(video.source.name, video.keys), videos))
 
 
 def _say_why_full_model(reason_by_video: dict[str, str]) -> None:

@@ -19,9 +19,10 @@ from gwm.common.errors import UnitError
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.planning import check_size
-from gwm.extras.recordings.students.records import distilled_input_size, distilled_segments, serialise_student
+from gwm.extras.recordings.students.records import serialise_student
 from gwm.extras.recordings.students.stages import CandidateFrame, Segment, SegmentGroup
 from gwm.formats import ownership
+from gwm.formats.camera_networks import CameraNetworks, distilled_input_px
 from gwm.io.listing import in_order
 from gwm.masks.plan_chunks import index_of, input_unit, numbered_unit
 from gwm.media.frames import all_frames
@@ -57,7 +58,8 @@ class ModelTeacher:
             check_size(video.source, *size_px, job.config.decode)
             video_id = numbered_unit(input_unit([video.source], job.unit_fingerprint), index)
             frames = all_frames(video.source, index).pick(index.selected(job.config.decode).tolist())
-            for url, edges in distilled_segments(job.output, video_id, len(frames)).items():
+            segments = CameraNetworks(job.output.url, job.values).distilled_segments(video_id, len(frames))
+            for url, edges in segments.items():
                 num_frames = edges[-1] - edges[0]
                 num_candidates = min(MAX_CANDIDATES, num_frames // FRAMES_PER_CANDIDATE)
                 positions = [edges[0] + offset for offset in anchor_positions(num_frames, num_candidates)]
@@ -118,7 +120,7 @@ class ModelTeacher:
         finder = self._finder
         (segment,) = group.segments
         jpegs = [frame.jpegs[0] for frame in frames]
-        student_xy = distilled_input_size(finder.inputs, segment.size_px).for_image(*segment.size_px)[::-1]
+        student_xy = distilled_input_px(finder.inputs, segment.size_px)[::-1]
         steps = itertools.count()
 
         def to_student_size(image: np.ndarray) -> np.ndarray:

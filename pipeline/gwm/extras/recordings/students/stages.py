@@ -13,8 +13,8 @@ from typing import Any, NamedTuple, Protocol
 import numpy as np
 
 from gwm.engine.stage import Stage
-from gwm.extras.recordings.students.records import read_segment_record
 from gwm.formats import ownership
+from gwm.formats.camera_networks import read_segment_record
 from gwm.formats.dataset import unit_id
 from gwm.formats.side_files import StudentRecord
 from gwm.io import storage

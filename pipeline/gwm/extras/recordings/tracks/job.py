@@ -1,8 +1,6 @@
 """The step of `gwm segment` that tracks the objects of videos, once their masks are written."""
 
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import replace
-from functools import cache
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from gwm.common.console import Progress, counted, inform, say
@@ -10,7 +8,7 @@ from gwm.config import SegmentConfig, TracksConfig
 from gwm.engine.executor import Stages
 from gwm.engine.job import Job
 from gwm.engine.job_run import JobRun
-from gwm.engine.workload import Workload, are_few
+from gwm.engine.workload import are_few
 from gwm.extras.recordings.tracks.files import VideoToTrack, videos_with_masks
 from gwm.extras.recordings.tracks.stages import (
     SEPARATOR_PROGRESS_STEPS,
@@ -134,18 +132,9 @@ def _by_state(
     ]
 
 
-def workload_with_tracking(
-    masks: Workload, config: SegmentConfig, sources: Callable[[Dataset], Iterable[Source]]
-) -> Workload:
-    """Extends the workload of the missing masks: it is only small if few videos with masks still lack detections."""
-
-    def are_few_undetected() -> bool:
-        output = Dataset.found(config.output) if config.write_objects else None
-        videos = videos_with_masks(output, sources(output)) if output else ()
-        return are_few(
-            video.source
-            for video in videos
-            if not video.is_done(config.tracks) and video.shards_without_detections()
-        )
-
-    return replace(masks, is_small=cache(lambda: masks.is_small() and are_few_undetected()))
+def are_few_undetected(output: Dataset, config: TracksConfig, sources: Iterable[Source]) -> bool:
+    """Tells whether so few of these videos have masks but no detections that Ray would not pay for them."""
+    videos = videos_with_masks(output, sources)
+    return are_few(
+        video.source for video in videos if not video.is_done(config) and video.shards_without_detections()
+    )
