@@ -25,10 +25,10 @@ from gwm.config import (
     TrackingConfig,
     TrainConfig,
 )
-from gwm.engine.progress import read_progress
 from gwm.engine.resources import with_devices
 from gwm.formats.dataset import Dataset
 from gwm.formats.flow_reader import MAX_STEPS, fraction_read, steps_for
+from gwm.formats.job_states import read_progress
 from gwm.formats.record import read_record
 from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed

@@ -12,18 +12,10 @@ from rich.markup import escape
 from rich.table import Table
 
 from gwm.common.console import print_result, printable, without_secrets
-from gwm.common.errors import GwmError, parsing
+from gwm.common.errors import GwmError
 from gwm.engine.liveness import HEARTBEAT_S, SECONDS_BETWEEN_LOOKS, SILENT_AFTER_S, may_be_alive
 from gwm.engine.marking import inputs_url
-from gwm.formats.job_states import (
-    PROGRESS_FILE,
-    JobState,
-    missing_parts,
-    progress_files,
-    read_progress,
-    read_states,
-    state_from_progress,
-)
+from gwm.formats.job_states import JobState, missing_parts, read_states
 from gwm.formats.record import read_record
 from gwm.io import storage
 from gwm.resume.shares import parse_part
@@ -68,7 +60,9 @@ def output_status(url: str) -> list[Line]:
     """Returns the rows of an output's jobs, and of the parts that they lack. Raises GwmError if it has no job."""
     jobs, silent = _watched_states(url)
     if not jobs:
-        return [job_status(url, name) for name in _progress_files(url)]  # it names the damaged file
+        raise GwmError(
+            f"{without_secrets(storage.absolute(url))} has no state of a job, so no command has started there."
+        )
     record = read_record(url)
     root = record.root if record else ""
     # Of several runs of one job, the last in this order is shown.
@@ -106,23 +100,6 @@ def _age_s(job: JobState) -> float:
 
 def _silence(job: JobState) -> str:
     return f"silent for {max(_age_s(job), WATCHED_S):.0f} s"
-
-
-def _progress_files(url: str) -> list[str]:
-    """Returns the names of an output's progress files. Raises GwmError if no job has started there."""
-    found = progress_files(url)
-    if not found:
-        shown = without_secrets(storage.absolute(url))
-        raise GwmError(f"{shown} has no {PROGRESS_FILE}, so no command has started there.")
-    return found
-
-
-def job_status(url: str, name: str) -> Line:
-    """Returns a row like those of `gwm status`, from the progress file `name` alone."""
-    with parsing(f"{without_secrets(storage.absolute(url))}/{name}"):
-        job = state_from_progress(name, read_progress(url, name))
-        is_silent = job.state == "running" and _age_s(job) > SILENT_AFTER_S
-        return _line(url, job, _silence(job) if is_silent else job.state)
 
 
 def _line(url: str, job: JobState, state: str, inputs: str = "") -> Line:

@@ -14,7 +14,7 @@ from gwm.engine.liveness import SECONDS_BETWEEN_LOOKS, SILENT_AFTER_S, running_e
 from gwm.engine.marking import inputs_url
 from gwm.formats.dataset import kind_of
 from gwm.formats.flow_reader import flow_dataset_urls
-from gwm.formats.job_states import JobState, missing_parts, read_states, recorded_states, state_url
+from gwm.formats.job_states import JobState, missing_parts, read_states, state_url
 from gwm.formats.output_kinds import KINDS
 from gwm.formats.record import read_record
 from gwm.inputs.kinds import is_web
@@ -57,7 +57,7 @@ def _outputs_read(config: Any) -> dict[str, str]:
 
 def _is_marked(url: str, kind: str) -> bool:
     """Whether a job has marked a folder as its output of this kind, though it may have written nothing else yet."""
-    jobs = recorded_states(url) if not is_web(url) and storage.is_folder(url) else ()
+    jobs = read_states(url) if not is_web(url) and storage.is_folder(url) else ()
     return any(KINDS.get(job.command) == kind for job in jobs)
 
 
@@ -90,6 +90,6 @@ def _warn_if_incomplete(url: str, jobs: list[JobState]) -> None:
     cause = "was interrupted" if interrupted else "has yet to run with the other parts"
     more = f", and {len(lacking) - 1:,} more did not finish" * (len(lacking) > 1)
     advice = "Only what exists is used: to complete it, run that command."
-    if interrupted and storage.exists(state_url(url, job)):
-        advice += f" To give the job up instead, delete {state_url(url, job)}."
+    if interrupted and job.file:
+        advice += f" To give the job up instead, delete {state_url(url, job.file)}."
     say(f"gwm: warning: {url} is incomplete, because {named} {cause}{more}. {advice}")

@@ -11,7 +11,7 @@ from gwm.config import TrainConfig
 from gwm.engine.bottleneck import of_training
 from gwm.engine.job_run import engine_of
 from gwm.engine.marking import marks_output
-from gwm.engine.progress import read_progress, write_summary
+from gwm.engine.progress import write_summary
 from gwm.engine.run import Run, SharedOptions, open_run, uses_ray
 from gwm.engine.workload import Workload
 from gwm.extras.evaluate.validation_images import ValidationImages
@@ -19,6 +19,7 @@ from gwm.formats import layouts, ownership
 from gwm.formats.checkpoints import TrainingState
 from gwm.formats.comparison import read_comparison
 from gwm.formats.instance_record import UNCHECKED, read_instance_record
+from gwm.formats.job_states import read_progress
 from gwm.formats.model import Model, describe_backbone
 from gwm.formats.validation import (
     IMAGES_FILE,

@@ -12,7 +12,7 @@ from typing import Any
 from gwm.formats.job_states import JobState
 
 HEARTBEAT_S = 10.0
-"""How often a job renews its state and its progress file, also during a long unit."""
+"""How often a job renews its state, also during a long unit."""
 SILENT_AFTER_S = 6 * HEARTBEAT_S
 """A job whose state stays the same for so long has ended, or cannot reach its output."""
 SECONDS_BETWEEN_LOOKS = 3.0

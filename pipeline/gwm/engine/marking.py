@@ -15,17 +15,17 @@ from typing import Any, TypeVar, cast
 
 from gwm.common.console import without_secrets
 from gwm.common.errors import GwmError
+from gwm.config import DecodeLimits
 from gwm.engine import liveness
 from gwm.engine.gpu_use import GPU_USE
 from gwm.formats import job_states, ownership
 from gwm.formats.dataset import check_writable
-from gwm.formats.job_states import JobState
+from gwm.formats.job_states import JobState, Outline
 from gwm.formats.output_kinds import KINDS, check_kind
-from gwm.formats.record import DatasetRecord, read_record
+from gwm.formats.record import read_record
+from gwm.inputs.coverage import covers
 from gwm.inputs.kinds import is_web
-from gwm.inputs.search import input_root, searched_by
-from gwm.inputs.sources import matched_by
-from gwm.inputs.tables import LIST_SUFFIXES
+from gwm.inputs.search import input_root
 from gwm.io import storage
 
 Command = TypeVar("Command", bound=Callable[..., Any])
@@ -39,23 +39,37 @@ _marks = ContextVar[tuple["JobMark", ...]]("marks", default=())
 
 
 class JobMark:
-    """The state of this process's job in one output, which a thread keeps renewing."""
+    """The state of this process's job in one output, which a thread keeps renewing.
 
-    def __init__(self, command: str, config: Any) -> None:
-        self.output = storage.absolute(config.output)
-        self._spec: str = getattr(config, INPUTS[command]) if command in INPUTS else ""
+    `spec` is the job's `images` or `videos` if it may share its output, and `limits` say how these are listed.
+    """
+
+    def __init__(
+        self,
+        command: str,
+        output: str,
+        part: str | None = None,
+        spec: str = "",
+        limits: DecodeLimits | None = None,
+    ) -> None:
+        self.output = storage.absolute(output)
+        self._spec, self._limits = spec, limits or DecodeLimits()
         self._root = ""
-        self._job = JobState(
-            file=f"{uuid.uuid4().hex}.json",
-            command=command,
-            inputs=self._spec and without_secrets(storage.absolute(self._spec)),
-            part=getattr(config, "part", None),
-        )
-        self._earlier = job_states.read_states(self.output)
+        inputs = spec and without_secrets(storage.absolute(spec))
+        self._job = JobState(run=uuid.uuid4().hex, command=command, inputs=inputs, part=part)
+        self._announced = self._job.outline
+        listed = job_states.recorded_states(self.output)
+        self._older = job_states.older_states(self.output, listed)
+        self._earlier = [*listed, *(job.outline for job in self._older)]
         """The jobs that started before this one. Only their work can it take over."""
-        self._was_shared = _is_shared(self.output)
+        self._replaced: list[JobState] = []
+        """The states of this job's earlier runs, once it has taken their place."""
         self._nearest_folder = _nearest_folder(self.output)
-        self._has_finished_work = False
+        self._progress: Callable[[], Mapping[str, Any]] = dict
+        self._shows_progress = False
+        """Whether the progress file follows this state. A run that had nothing to do leaves a finished one alone."""
+        self.has_finished_work = False
+        """Whether all results are written, so that a later error leaves the job finished."""
         self._writing = Lock()
         self._is_over = Event()
 
@@ -68,62 +82,110 @@ class JobMark:
         """Records that the job has passed its checks, and takes the place of its own earlier runs."""
         if self._job.has_begun:
             return
-        record = read_record(self.output)
         if self._spec:
+            record = read_record(self.output)
             self._root = (record and record.root) or input_root(self._spec)
-        job = replace(self._job, inputs=_path_from(self._job.inputs, self._root))
-        is_another_job = record and self._spec and not self._was_shared and not record.is_made_of(self._spec)
-        self._keep_older_states(_first_inputs(record) if record and is_another_job else job.inputs)
-        parts = job_states.parts_of(job, job_states.recorded_states(self.output))
-        latest = max((each.round for each in parts), default=0)
+        inputs = _path_from(self._job.inputs, self._root)
+        own = replace(self._job, inputs=inputs, has_begun=True).outline
+        listed = self._list_with_older_states(inputs)
+        parts = [job for job in listed if job.whole_job == own.whole_job]
+        latest = max((job.round for job in parts), default=0)
         number = latest + 1 if job_states.is_complete(parts) else latest
-        is_repeated = any((each.part, each.round) == (job.part, number) for each in parts)
-        self._write(inputs=job.inputs, has_begun=True, round=number, is_repeated=is_repeated)
-        job_states.delete_states(self.output, filter(self._is_earlier_run, self._earlier))
 
-    def _keep_older_states(self, inputs: str) -> None:
-        """Records the states that only the progress files have, as this job will overwrite these.
+        earlier_ids = {job.run for job in self._earlier}
+        earlier = [job for job in listed if job.run in earlier_ids]
+        own_job = (own.whole_job, self._announced.whole_job)
+        own_runs = [job for job in earlier if job.whole_job in own_job and job.number == own.number]
+        self._write(
+            inputs=inputs,
+            has_begun=True,
+            round=number,
+            is_repeated=any((job.number, job.round) == (own.number, number) for job in parts),
+            follows=[job.run for job in earlier if job.whole_job not in own_job],
+        )
+        self._replaced = job_states.read_all(self.output, [job.file for job in own_runs if job.has_begun])
+        job_states.delete_states(self.output, own_runs)
 
-        They do not name their `inputs`. So in an output that several jobs share, they count as this job's.
+    def _list_with_older_states(self, inputs: str) -> list[Outline]:
+        """Lists the states, after recording those of the progress files, which this job will overwrite.
+
+        Those whose inputs are unknown count as runs with these `inputs`.
         """
-        recorded = job_states.recorded_states(self.output)
-        has_own_states = any(job.has_begun for job in recorded)
-        for place, job in enumerate(self._earlier):
-            if job.has_begun and not job.inputs:
-                self._earlier[place] = replace(job, inputs=inputs)
-                if not has_own_states:
-                    job_states.write_state(self.output, self._earlier[place])
+        listed = job_states.recorded_states(self.output)
+        if not any(job.has_begun for job in listed):
+            for job in self._older:
+                listed.append(
+                    job_states.write_state(self.output, replace(job, inputs=job.inputs or inputs)).outline
+                )
+        return listed
 
-    def report(self, progress: Mapping[str, Any]) -> None:
-        """Adds the values of the job's progress file to its state."""
-        self._has_finished_work = self._job.has_begun and progress["state"] == "finished"
-        self._write(progress=progress)
+    def follow(self, progress: Callable[[], Mapping[str, Any]]) -> None:
+        """Adds what a function returns to the state from now on, and shows the state in the progress file."""
+        self._progress, self._shows_progress, self.has_finished_work = progress, True, False
+        self._write()
 
     def confirm(self) -> None:
         """Records that the command has succeeded. One that had nothing to do changes no state that is finished."""
-        if any(job.state != "finished" for job in self._earlier):
+        if not all(job.is_finished for job in self._earlier):
             self.begin()
 
     def finish(self) -> None:
-        """Marks the job as finished. With its last part, it takes the place of the jobs whose inputs it includes."""
+        """Marks the job as finished. With its last part, it takes the place of the jobs whose inputs it covers."""
         if not self._job.has_begun:
             self._withdraw()
             return
-        earlier_runs = [*filter(self._is_earlier_run, self._earlier)]
-        has_reported = "done" in self._job.progress
-        shown = self._job if has_reported or not earlier_runs else earlier_runs[-1]
-        self._write(state="finished", progress=shown.progress, is_last=True)
-        job_states.delete_states(self.output, earlier_runs)
-        parts = job_states.parts_of(self._job, job_states.recorded_states(self.output))
-        if job_states.is_complete(parts):
-            job_states.delete_states(self.output, filter(self._includes, self._earlier))
+        if (
+            self._replaced and not self._shows_progress
+        ):  # it had nothing to do, so the counts of its last run stay
+            last_run = self._replaced[-1]
+            self._progress = lambda: last_run.progress
+            self._shows_progress = last_run.state != "finished"
+        # Taking over comes first, or a waiting command would find the other jobs unfinished, and none running.
+        was_last_part = self._take_over()
+        self._write(state="finished", is_last=True)
+        if not was_last_part:  # another part may have finished at the same time
+            self._take_over()
+
+    def _take_over(self) -> bool:
+        """Deletes the states of the jobs that started before all parts of this one, and whose work it has done.
+
+        Returns False if that is left to another part, which has yet to finish.
+        """
+        if not self._job.follows:
+            return True
+        listed = job_states.recorded_states(self.output)
+        own = replace(self._job, state="finished", progress=self._progress()).outline
+        others = [job for job in listed if job.whole_job == own.whole_job and job.run != own.run]
+        if not job_states.is_complete([*others, own]):
+            return False
+        other_parts = job_states.read_all(self.output, [job.file for job in others])
+        if len(other_parts) < len(others):  # one has just been started again
+            return False
+        earlier = set(self._job.follows).intersection(*(job.follows for job in other_parts))
+        for job in job_states.whole_jobs(listed):
+            if earlier.issuperset(part.run for part in job) and self._replaces(job):
+                job_states.delete_states(self.output, job)
+        return True
+
+    def _replaces(self, other: list[Outline]) -> bool:
+        """Whether this job has the inputs of another one, or provably all those of an unfinished one."""
+        if other[0].inputs_hash in (self._job.outline.inputs_hash, self._announced.inputs_hash):
+            return True
+        if job_states.is_complete(other):
+            return False
+        return any(map(self._covers, job_states.read_all(self.output, [other[0].file])))
+
+    def _covers(self, other: JobState) -> bool:
+        if not self._spec or KINDS.get(other.command) != KINDS[self._job.command]:
+            return True
+        return bool(other.inputs) and covers(self._spec, inputs_url(other, self._root), self._limits)
 
     def fail(self, error: BaseException) -> None:
         """Records that the command ends with an error. A job that its checks refuse leaves the output as it was."""
 
         def record() -> None:
             with suppress(GwmError, OSError):
-                if self._has_finished_work:
+                if self.has_finished_work:
                     self.finish()
                 elif not self._job.has_begun and (isinstance(error, GwmError) or self._is_alone()):
                     self._withdraw()
@@ -135,34 +197,21 @@ class JobMark:
         recording.join(LAST_WRITE_S)
         self._is_over.set()
 
+    def hand_over(self) -> None:
+        """Stops renewing the state, and leaves it running for the next job of this command in the same output."""
+        self._write(is_last=True)
+
     def _is_alone(self) -> bool:
         """Whether no other job has written into the output, so that nothing there could be taken for finished."""
-        return [job.file for job in job_states.read_states(self.output)] == [self._job.file]
+        return not self._older and {job.run for job in job_states.recorded_states(self.output)} == {self._job.run}
 
     def _withdraw(self) -> None:
         with self._writing:
             self._is_over.set()
-            job_states.delete_states(self.output, [self._job])
+            if self._job.file:
+                job_states.delete_states(self.output, [self._job.outline])
         folder = storage.join(self.output, job_states.FOLDER)
         ownership.delete_empty_folders(self._nearest_folder, [storage.relative(folder, self._nearest_folder)])
-
-    def _is_earlier_run(self, other: JobState) -> bool:
-        """Whether another job had the same inputs and the same part."""
-        return other.part == self._job.part and self._inputs_of(other) == self._inputs_of(self._job)
-
-    def _includes(self, other: JobState) -> bool:
-        """Whether this job, with all of its parts, does all the work of another one that is no part of it."""
-        if other.has_begun and other.whole_job == self._job.whole_job:
-            return False
-        if not self._spec or KINDS.get(other.command) != KINDS[self._job.command]:
-            return True
-        inputs = self._inputs_of(other)
-        with suppress(GwmError):  # the other job may have had other permissions
-            return inputs == self._inputs_of(self._job) or _is_included(inputs, self._spec)
-        return False
-
-    def _inputs_of(self, job: JobState) -> str:
-        return inputs_url(job, self._root)
 
     def _keep_writing(self) -> None:
         while not self._is_over.wait(liveness.HEARTBEAT_S):
@@ -173,11 +222,12 @@ class JobMark:
         with self._writing:
             if self._is_over.is_set():
                 return
-            job = replace(self._job, **changes)
-            self._job = replace(job, progress={**job.progress, **liveness.sign_of_life()})
-            job_states.write_state(self.output, self._job)
+            progress = {**self._progress(), **liveness.sign_of_life()}
+            self._job = job_states.write_state(self.output, replace(self._job, progress=progress, **changes))
             if is_last:
                 self._is_over.set()
+            if self._shows_progress:
+                job_states.write_progress(self.output, self._job)
 
 
 def inputs_url(job: JobState, root: str) -> str:
@@ -186,35 +236,11 @@ def inputs_url(job: JobState, root: str) -> str:
     return storage.follow(root, job.inputs) if is_relative and root else job.inputs
 
 
-def _is_included(inputs: str, spec: str) -> bool:
-    """Whether the folder or pattern `spec` names all that `inputs` does. A list may name files anywhere."""
-    if not inputs or is_web(inputs) or inputs.lower().endswith(tuple(LIST_SUFFIXES)):
-        return False
-    searched = searched_by(inputs)
-    return matched_by(spec)(storage.join(searched[0], "any file") if searched else inputs)
-
-
 def _path_from(url: str, root: str) -> str:
     """Returns the path from `root` to a URL, or the URL itself if it is empty, on the web or in another storage."""
     with suppress(GwmError):
         return storage.path_from(url, root) if url and root and not is_web(url) else url
     return url
-
-
-def _first_inputs(record: DatasetRecord) -> str:
-    """Returns the path from an output's root to its first job's inputs, which were recorded as they were typed."""
-    names = [name for name in record.inputs.split("/") if name not in ("", ".", "..")]
-    root = [name for name in record.root.split("/") if name]
-    in_root = (count for count in range(len(names), 0, -1) if root[-count:] == names[:count])
-    return "/".join(names[next(in_root, 0) :]) or "."
-
-
-def _is_shared(output: str) -> bool:
-    """Whether jobs with other inputs than those of the first one may have written into an output."""
-    with suppress(GwmError):  # the command names a damaged dataset.json itself
-        record = read_record(output)
-        return record is None or record.has_other_inputs
-    return True
 
 
 def _nearest_folder(output: str) -> str:
@@ -240,7 +266,10 @@ def marked(command: str, config: Any) -> Iterator[None]:
     check_kind(command, config.output)
     if not _marks.get():  # no other command has called this one
         GPU_USE.clear()
-    mark = JobMark(command, config)
+    if command in INPUTS:
+        mark = JobMark(command, config.output, config.part, getattr(config, INPUTS[command]), config.decode)
+    else:
+        mark = JobMark(command, config.output)
     token = _marks.set((*_marks.get(), mark))
     try:
         mark.start()
@@ -251,6 +280,26 @@ def marked(command: str, config: Any) -> Iterator[None]:
         raise
     finally:
         _marks.reset(token)
+
+
+@contextmanager
+def marked_for_job(command: str, output: str) -> Iterator[JobMark]:
+    """Yields the mark of the command that writes an output. A nested output gets one for as long as its job runs."""
+    if mark := mark_of(output):
+        yield mark
+        return
+    mark = JobMark(command, output)
+    try:
+        mark.start()
+        mark.begin()
+        yield mark
+        if mark.has_finished_work:
+            mark.finish()
+        else:
+            mark.hand_over()
+    except BaseException as error:
+        mark.fail(error)
+        raise
 
 
 def marks_output(command: Command) -> Command:

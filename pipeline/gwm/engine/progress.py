@@ -1,25 +1,20 @@
-"""Publishes a job's progress and summary: progress.json and summary.json in its output, and Ray's metrics."""
+"""Publishes a job's progress and summary: in its state, in summary.json, and as Ray's metrics."""
 
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import ExitStack
 from dataclasses import dataclass, field
-from threading import Lock, Thread
 from types import TracebackType
 from typing import Any
 
 from gwm.common.console import Field, Progress, Rate, say_once, version
-from gwm.common.errors import GwmError
 from gwm.common.local_ray import is_running
 from gwm.engine.gpu_use import GPU_USE
 from gwm.engine.job import Job
-from gwm.engine.liveness import HEARTBEAT_S, sign_of_life
-from gwm.engine.marking import mark_of
+from gwm.engine.marking import marked_for_job
 from gwm.formats import ownership
-from gwm.formats.job_states import PROGRESS_FILE, State
-from gwm.formats.job_states import PROGRESS_FILES as PROGRESS_FILES
-from gwm.formats.job_states import read_progress as read_progress
+from gwm.formats.job_states import name_for_part
 from gwm.io import storage
 from gwm.resume.units import Input, Outcome
 
@@ -47,14 +42,9 @@ def write_summary(
         "seconds": {stage: round(value, 3) for stage, value in seconds.items()},
         "rates": _rates({"units": units["done"]} | extra, seconds.get("total", 0.0)),
     }
-    for name in {"summary.json", _of_part("summary.json", job.part)}:
+    for name in {"summary.json", name_for_part("summary.json", job.part)}:
         ownership.write_by_product(job.output.url, name, storage.encode_json(summary))
     return summary
-
-
-def _of_part(name: str, part: str | None) -> str:
-    """Adds a job's part, if it has one, to a file name: `summary-3-of-8.json`."""
-    return name if part is None else name.replace(".", f"-{part.replace('/', '-of-')}.")
 
 
 def _rates(values: Mapping[str, Any], seconds: float) -> dict[str, float]:
@@ -187,7 +177,6 @@ STAGES = {
     "evaluate": "scores",
 }
 """What a command's progress is called on the screen."""
-SECONDS_BETWEEN_FILES = 10.0
 
 
 def units_in_all(input_units: int, num_inputs: int, inputs_in_all: int) -> int:
@@ -196,32 +185,21 @@ def units_in_all(input_units: int, num_inputs: int, inputs_in_all: int) -> int:
 
 
 class JobProgress(Progress):
-    """Progress that is also written into the command's output every few seconds, for `gwm status` and later jobs.
+    """Progress that is also part of the job's state in its output, for `gwm status` and progress.json.
 
-    `counted` estimates the total while the inputs are listed. A job with a `part`, such as 3/8, has its own file.
+    `counted` estimates the total while the inputs are listed.
     """
 
-    def __init__(
-        self,
-        command: str,
-        output: str,
-        *,
-        unit: str,
-        total: int | None = None,
-        part: str | None = None,
-    ) -> None:
+    def __init__(self, command: str, output: str, *, unit: str, total: int | None = None) -> None:
         super().__init__(STAGES.get(command, command), unit=unit, total=total)
         self._command = command
         self._output = output
-        self._mark = mark_of(output)
-        self._file = _of_part(PROGRESS_FILE, part)
         self._totals: UnitTotals | None = None
         self._num_inputs: int | None = None
         self._photographs_each = 0.0
         """The mean number of images in a unit if all remaining inputs are still images, or else 0."""
         self._metrics = JobMetrics(command)
-        self._writing = Lock()
-        self._heartbeat = Thread(target=self._keep_writing, name="gwm-heartbeat", daemon=True)
+        self._marking = ExitStack()
         self.is_last = True
         """Whether the output is finished when this progress ends."""
         self.frames_were_asked = False
@@ -229,26 +207,29 @@ class JobProgress(Progress):
 
     def __enter__(self) -> "JobProgress":
         self._metrics.show(progress_total=self._total)
-        self._write("running")  # before the bar starts, because nothing would stop it if this fails
+        with ExitStack() as marking:  # before the bar starts, because nothing would stop it if this fails
+            self._mark = marking.enter_context(marked_for_job(self._command, self._output))
+            self._mark.follow(self._values)
+            self._marking = marking.pop_all()
         super().__enter__()
-        self._heartbeat.start()
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         super().__exit__(kind, error, trace)
-        if kind is None:
-            self._heartbeat.join()  # or its last write could follow this one
-            self._write("finished" if self.is_last else "running")
+        self._mark.has_finished_work = kind is None and self.is_last
+        self._marking.__exit__(kind, error, trace)
 
     def write_finished(self) -> None:
-        """Marks the output as finished without showing any progress."""
+        """Records that all work is done, without showing any progress."""
         self._done = self._total or 0
-        self._write("finished")
+        with marked_for_job(self._command, self._output) as mark:
+            mark.follow(self._values)
+            mark.has_finished_work = True
 
     def reach(self, done: int, **fields: Field) -> None:
-        """Sets how many units of work are done, and updates the estimated total, Ray's metrics and progress.json."""
+        """Sets how many units of work are done, and updates the estimated total and Ray's metrics."""
         if self._totals is not None and self._num_inputs is not None:
             self._total = max(
                 done, units_in_all(self._totals.input_units, self._totals.num_inputs, self._num_inputs)
@@ -262,8 +243,6 @@ class JobProgress(Progress):
         )
         if self._totals is not None:
             self._metrics.count(self._totals)
-        if time.monotonic() - self._written >= SECONDS_BETWEEN_FILES:
-            self._write("running")
 
     def counted(self, totals: UnitTotals, inputs: Iterable[Input | Outcome]) -> Iterator[Input | Outcome]:
         """Yields a job's inputs as they are listed, and records their number at the end to estimate the total.
@@ -298,28 +277,14 @@ class JobProgress(Progress):
         num_done = self._totals.units["done"]
         return (self._totals.num_rows / num_done, "frames") if num_done else None
 
-    def _keep_writing(self) -> None:
-        """Renews the progress file during a long unit, so that the job is not taken for dead."""
-        while not self._is_over.wait(HEARTBEAT_S):
-            if time.monotonic() - self._written >= HEARTBEAT_S:
-                with suppress(GwmError, OSError):  # the job's own writes report a failing storage
-                    self._write("running")
-
-    def _write(self, state: State) -> None:
-        self._written = time.monotonic()
-        values = {
-            "command": self._command,
-            "state": state,
+    def _values(self) -> dict[str, Any]:
+        """Returns the counts and the rate for the job's state. The thread that renews the state calls it."""
+        return {
             "unit": self._unit,
             "done": self._done,
             "total": self._total,
-            "seconds": round(self._written - self._began, 3),
-            **sign_of_life(),
+            "seconds": round(time.monotonic() - self._began, 3),
             **self._pace(),
+            **({} if self._totals is None else self._totals.progress()),
+            "shown": {**self._fields},
         }
-        totals = {} if self._totals is None else self._totals.progress()
-        content = storage.encode_json(values | totals | {"shown": {**self._fields}})
-        with self._writing:
-            ownership.write_by_product(self._output, self._file, content)
-            if self._mark is not None:
-                self._mark.report(values | totals)

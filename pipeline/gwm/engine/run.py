@@ -132,7 +132,7 @@ class Run:
         The progress is written into the folder `shown_in`, by default the job's output.
         """
         executor, logger = self.executor(workload, job), self.logger
-        progress = JobProgress(job.command, shown_in or job.output.url, unit=unit, total=total, part=job.part)
+        progress = JobProgress(job.command, shown_in or job.output.url, unit=unit, total=total)
         progress.is_last, progress.frames_were_asked = is_last, self.options.frames is True
         is_main = job.command == self.job.command
         running = JobRun(job=job, logger=logger, progress=progress, executor=executor, is_main=is_main)

@@ -5,7 +5,7 @@ from contextlib import suppress
 from gwm.common.console import without_secrets
 from gwm.common.errors import GwmError
 from gwm.formats.dataset import kind_of
-from gwm.formats.job_states import PROGRESS_FILE, read_progress, recorded_states
+from gwm.formats.job_states import PROGRESS_FILE, begun_command, read_progress
 from gwm.io import storage
 
 EXPORT_LIST = ".gwm_export"
@@ -46,7 +46,7 @@ def _recorded_kind(output: str) -> str | None:
 
 def _kind_by_command(output: str) -> str | None:
     """Returns the kind that the command writes which has worked in a folder without dataset.json."""
-    commands = [job.command for job in recorded_states(output) if job.has_begun]
+    commands = [begun_command(output) or ""]
     for name, own_key in (("summary.json", "units"), (PROGRESS_FILE, "state")):
         is_file = not storage.is_folder(storage.join(output, name))
         report = read_progress(output, name) if is_file else {}

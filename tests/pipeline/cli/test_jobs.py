@@ -17,7 +17,7 @@ import pytest
 
 from gwm.cli import main as cli
 from gwm.cli.jobs import job_name
-from gwm.cli.status import job_status
+from gwm.cli.status import output_status
 from gwm.common.load_config import load_config
 from gwm.config import PrepareConfig
 from gwm.engine.progress import COUNTERS
@@ -78,7 +78,7 @@ def test_one_command_is_one_job_until_it_ends_and_its_exit_code_arrives(cluster:
     assert [job["id"] for job in jobs] == [first.stdout.replace("-1\n", f"-{number}") for number in (1, 2)]
     assert [(job["status"], job["exit_code"]) for job in jobs] == [("failed", 2), ("succeeded", 0)]
     assert {(job["command"], job["output"]) for job in jobs} == {("prepare", f"{cluster.root}/flow")}
-    flow = job_status(f"{cluster.root}/flow", "progress.json")
+    (flow,) = output_status(f"{cluster.root}/flow")
     assert (flow["state"], flow["done"], flow["total"], flow["quarantined"]) == ("finished", 2, 2, 0)
 
     exported = set()  # for Prometheus, under the names that infra/grafana asks for

@@ -290,7 +290,7 @@ def test_a_look_takes_as_many_requests_with_10_000_masks_as_with_10(
         list(listing.in_order(lambda number: storage.write_bytes(f"{masks}/{number}.png", b""), numbers))
         write_state(masks, job)
         of_new_output = requests_of_a_look()
-        delete_states(masks, [job])  # as earlier versions have left an output
+        delete_states(masks, [job.outline])  # as earlier versions have left an output
         requests.append((of_new_output, requests_of_a_look()))
     print(f"requests with 10 and with 10,000 masks: {requests}")
     assert requests[0] == requests[1]

@@ -15,7 +15,8 @@ import pytest
 
 from gwm.cli import unfinished
 from gwm.cli.main import main
-from gwm.engine import progress
+from gwm.engine import liveness, progress
+from gwm.formats.job_states import read_progress
 from tests.helpers.paths import TESTS
 
 WARNING = "is incomplete"
@@ -119,10 +120,10 @@ def test_a_job_shows_that_it_lives_during_a_long_unit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def next_report(after: float) -> None:
-        while progress.read_progress(str(tmp_path))["updated"] == after:
+        while read_progress(str(tmp_path))["updated"] == after:
             time.sleep(0.01)
 
-    monkeypatch.setattr(progress, "HEARTBEAT_S", 0.01)
+    monkeypatch.setattr(liveness, "HEARTBEAT_S", 0.01)
     with ThreadPoolExecutor(1) as thread, progress.JobProgress("prepare", str(tmp_path), unit="clips"):
-        thread.submit(next_report, progress.read_progress(str(tmp_path))["updated"]).result(60)
-    assert progress.read_progress(str(tmp_path))["state"] == "finished"
+        thread.submit(next_report, read_progress(str(tmp_path))["updated"]).result(60)
+    assert read_progress(str(tmp_path))["state"] == "finished"

@@ -2,19 +2,24 @@
 
 import json
 import threading
+import time
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 from unittest.mock import Mock, patch
 
 import pytest
 
-from gwm.cli.status import job_status, show_outputs
+from gwm.cli.status import output_status, show_outputs
 from gwm.common import console
 from gwm.common.errors import GwmError
 from gwm.config import PrepareConfig
-from gwm.engine import progress as job_progress
+from gwm.engine import liveness
+from gwm.engine.marking import marked_for_job
 from gwm.engine.progress import JobProgress, UnitTotals
 from gwm.engine.resolve import resolve
+from gwm.formats import ownership
+from gwm.formats.job_states import read_progress, read_states
 from gwm.inputs.kinds import Source
 from gwm.resume.units import Input, Outcome, Status
 
@@ -30,15 +35,24 @@ def listed(name: str) -> Input:
 
 @pytest.fixture
 def output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
-    """A flow dataset of three videos, of which nothing is done; progress is written at every step."""
-    monkeypatch.setattr(job_progress, "SECONDS_BETWEEN_FILES", 0.0)
-    monkeypatch.setattr(job_progress, "HEARTBEAT_S", 3600.0)  # or it would write at any moment
+    """A flow dataset of three videos, of which nothing is done."""
+    monkeypatch.setattr(liveness, "HEARTBEAT_S", 0.01)
     (tmp_path / "videos").mkdir()
     for name in "abc":
         (tmp_path / "videos" / f"{name}.mp4").write_bytes(b"video")
     url = str(tmp_path / "flow")
     resolve("prepare", PrepareConfig(videos=f"{tmp_path}/videos", output=url), None).begin()
     return url
+
+
+def renewed_status(output: str) -> dict[str, Any]:
+    """The row of `gwm status`, once the job has renewed its state with what it knows now."""
+    seen = set()
+    while len(seen) < 3:
+        seen.add(read_progress(output)["updated"])
+        time.sleep(0.01)
+    (line,) = output_status(output)
+    return line
 
 
 def test_status_says_what_the_command_wrote(output: str) -> None:
@@ -51,31 +65,39 @@ def test_status_says_what_the_command_wrote(output: str) -> None:
         for unit in (outcome("done", input_units=4), outcome("done"), outcome("skipped")):
             totals.add(unit)
             progress.advance(1)
-        assert job_status(output, "progress.json")["total"] is None  # the listing goes on
+        assert renewed_status(output)["total"] is None  # the listing goes on
         assert list(counted) == inputs[1:]
         totals.add(outcome("quarantined"))
         progress.advance(1)
-        line = job_status(output, "progress.json")
+        line = renewed_status(output)
         assert line["total"] == 12  # 4 units of 1 input of 3
         assert (line["state"], line["done"], line["quarantined"]) == ("running", 3, 1)
-        updated = json.loads(Path(output, "progress.json").read_text())["updated"]
-        with patch("gwm.cli.status.time", Mock(time=lambda: updated + 600)):
-            assert job_status(output, "progress.json")["state"] == "silent for 600 s"
-    assert job_status(output, "progress.json")["state"] == "finished"
+    assert [line["state"] for line in output_status(output)] == ["finished"]
 
 
-def test_a_run_that_dies_does_not_say_that_it_finished(output: str) -> None:
+def test_a_job_whose_state_stays_the_same_is_silent(output: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    with marked_for_job("prepare", output):
+        pass
+    (job,) = read_states(output)
+    monkeypatch.setattr("gwm.cli.status.WATCHED_S", 0.0)
+    monkeypatch.setattr("gwm.cli.status.time", Mock(time=lambda: job.progress["updated"] + 600, monotonic=lambda: 0))
+    assert [line["state"] for line in output_status(output)] == ["silent for 600 s"]
+
+
+def test_a_run_that_dies_says_so_in_its_state_and_its_progress_file(output: str) -> None:
     with pytest.raises(ZeroDivisionError), JobProgress("train", output, unit="steps", total=9):
         raise ZeroDivisionError
-    line = job_status(output, "progress.json")
-    assert (line["state"], line["done"], line["total"]) == ("running", 0, 9)
+    (line,) = output_status(output)
+    assert (line["state"], line["done"], line["total"]) == ("interrupted", 0, 9)
+    (job,) = read_states(output)
+    assert read_progress(output) == {**job.progress, "command": "train", "state": "interrupted"}
 
 
 def test_a_job_that_cannot_write_its_progress_leaves_none_running(
     output: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        job_progress.ownership, "write_by_product", Mock(side_effect=OSError("The disk is full."))
+        ownership, "write_by_product", Mock(side_effect=OSError("The disk is full."))
     )
     before = set(threading.enumerate())
     with pytest.raises(OSError, match="is full"), JobProgress("train", output, unit="steps"):
@@ -83,12 +105,10 @@ def test_a_job_that_cannot_write_its_progress_leaves_none_running(
     assert "gwm-progress" not in {thread.name for thread in set(threading.enumerate()) - before}
 
 
-def test_no_output_and_a_damaged_file_are_sentences(output: str) -> None:
+def test_an_output_without_a_state_is_a_sentence(output: str) -> None:
+    Path(output, "progress.json").write_text("[]")
     with pytest.raises(GwmError, match="no command has started there"):
         show_outputs([output])
-    Path(output, "progress.json").write_text("[]")
-    with pytest.raises(GwmError, match="is damaged"):
-        job_status(output, "progress.json")
 
 
 def test_units_of_earlier_runs_do_not_shorten_the_time_left(

@@ -71,13 +71,12 @@ def test_each_step_and_each_sentence_is_recorded_once(
         log.check_finished()
 
 
-def test_labelling_shows_in_the_progress_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(published, "SECONDS_BETWEEN_FILES", 0.0)
+def test_labelling_shows_in_the_progress_file(tmp_path: Path) -> None:
     with published.JobProgress("train", str(tmp_path), unit="steps", total=5) as progress:
         log = TrainingLog(str(tmp_path), Recorder(), progress)
         with log.nested:
             log.take({"prepared": 16, "total": 40})
-            written = json.loads((tmp_path / "progress.json").read_text())
+    written = json.loads((tmp_path / "progress.json").read_text())
     assert (written["done"], written["shown"]) == (0, {"pseudo_labels": 16, "pseudo_labels_total": 40})
 
 

@@ -1,0 +1,154 @@
+"""A job takes the place of another only if it provably covers its inputs, and its parts need few requests."""
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from gwm.cli.status import output_status
+from gwm.config import SegmentConfig
+from gwm.engine import liveness
+from gwm.engine.marking import JobMark, mark_of, marked
+from gwm.io import storage
+
+FILES = (
+    "ant.jpg",
+    "bee.jpg",
+    "owl.jpg",
+    "day/fox.jpg",
+    "day/elk.png",
+    ".hidden/cat.jpg",
+    "voc/JPEGImages/dog.jpg",
+    "voc/Annotations/dog.png",
+    "davis/JPEGImages/480p/walk/0.jpg",
+    "davis/JPEGImages/1080p/walk/0.jpg",
+    "../elsewhere/yak.jpg",
+)
+
+
+@pytest.fixture(autouse=True)
+def _photos(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(liveness, "HEARTBEAT_S", 3600.0)
+    for name in FILES:
+        storage.write_bytes(storage.absolute(f"photos/{name}"), b"image")
+    storage.write_bytes("photos/lists/some.csv", b"path\n../../elsewhere/yak.jpg\n")
+    storage.write_json("masks/dataset.json", {"kind": "masks", "config": {}, "root": f"{tmp_path}/photos"})
+
+
+@contextmanager
+def running(images: str, part: str | None = None, output: str = "masks") -> Iterator[None]:
+    with marked("segment", SegmentConfig(images=images, output=output, model="builtin", part=part)):
+        mark_of(output).begin()
+        yield
+
+
+def finish(images: str, part: str | None = None) -> None:
+    with running(images, part):
+        pass
+
+
+def interrupt(images: str, part: str | None = None) -> None:
+    with suppress(KeyboardInterrupt), running(images, part):
+        raise KeyboardInterrupt
+
+
+def states() -> list[str]:
+    return sorted(line["state"] for line in output_status("masks"))
+
+
+@pytest.mark.parametrize(
+    ("interrupted", "later", "is_covered"),
+    [
+        ("photos/[n-z]*", "photos/[a-m]*", False),
+        ("photos", "photos/a*", False),
+        ("photos", "photos/b*", False),
+        ("photos", "photos/*e", False),
+        ("photos/day", "photos/**/*.jpg", False),
+        ("photos/**/*.jpg", "photos/*.jpg", False),
+        ("photos/.hidden", "photos", False),
+        ("photos/voc/Annotations", "photos", False),
+        ("photos/davis/JPEGImages/1080p", "photos", False),
+        ("photos/lists", "photos", False),
+        ("photos/lists/some.csv", "photos", False),
+        ("photos/day", "photos/lists/some.csv", False),
+        ("elsewhere", "photos", False),
+        ("photos/*.jpg", "photos/**/*.jpg", True),
+        ("photos/[n-z]*.jpg", "photos/*.jpg", True),
+        ("photos/day", "photos/d*", True),
+        ("photos/day/*.png", "photos", True),
+        ("photos/ant.jpg", "photos/{ant,bee}.jpg", True),
+        ("photos/day/", "./photos/day", True),
+    ],
+)
+def test_a_job_takes_over_only_one_whose_inputs_it_covers(interrupted: str, later: str, is_covered: bool) -> None:
+    interrupt(interrupted)
+    finish(later)
+    assert states() == (["finished"] if is_covered else ["finished", "interrupted"])
+
+
+def test_a_job_whose_inputs_are_gone_is_taken_over_only_by_the_whole_folder() -> None:
+    interrupt("photos/day")
+    storage.delete_folder("photos/day")
+    finish("photos/d*")
+    assert states() == ["finished", "interrupted"]
+    finish("photos")
+    assert states() == ["finished", "finished"]
+
+
+def test_a_part_that_ran_before_the_interrupted_job_has_not_covered_it() -> None:
+    finish("photos", "1/2")
+    interrupt("photos/day")
+    finish("photos", "2/2")
+    assert states() == ["finished", "finished", "interrupted"]
+    for part in ("1/2", "2/2"):
+        finish("photos", part)
+    assert states() == ["finished", "finished"]
+
+
+def test_a_job_that_went_on_meanwhile_keeps_all_its_parts() -> None:
+    finish("photos/day", "1/2")
+    with running("photos"):
+        last_part = JobMark("segment", "masks", "2/2", "photos/day")
+        last_part.begin()
+        last_part.finish()
+    assert states() == ["finished"] * 3
+
+
+def one_after_another(parts: list[str]) -> None:
+    for part in parts:
+        finish("photos", part)
+
+
+def all_at_once(parts: list[str]) -> None:
+    marks = [JobMark("segment", "masks", part, "photos") for part in parts]
+    for step in (JobMark.start, JobMark.begin, JobMark.finish):
+        for mark in marks:
+            step(mark)
+
+
+@pytest.mark.parametrize("run", [one_after_another, all_at_once])
+def test_requests_grow_linearly_with_the_parts(
+    run: Callable[[list[str]], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    requests = Counter[int]()
+
+    def counted(function: Callable[..., Any]) -> Callable[..., Any]:
+        def request(url: str, *more: Any) -> Any:
+            requests[num_parts] += ".gwm_files/jobs" in url
+            return function(url, *more)
+
+        return request
+
+    for name in ("list_folder", "read_if_present", "write_bytes", "delete"):
+        monkeypatch.setattr(storage, name, counted(getattr(storage, name)))
+    for num_parts in (4, 16):
+        storage.delete_folder("masks/.gwm_files")
+        interrupt("photos/day")
+        for _ in range(2):
+            run([f"{number}/{num_parts}" for number in range(1, num_parts + 1)])
+            assert states() == ["finished"] * num_parts
+    assert 0 < requests[16] <= 4 * requests[4]
