@@ -79,7 +79,7 @@ def segment(model: Path, tmp_path: Path, without_ray: None, monkeypatch: pytest.
     (tmp_path / "in").mkdir()
     write_video(tmp_path / "in/clip.mp4", frames)
     monkeypatch.setattr(inference, "postprocess", coloured_objects)
-    monkeypatch.setattr("gwm.extras.recordings.steps.check_videos", lambda *_: None)
+    monkeypatch.setattr("gwm.extras.recordings.check.check_videos", lambda *_: None)
 
     def run(*words: str) -> list[MaskRow]:
         plain = "write_objects=true", "write_files=false", "report.num_samples=0", "tracking.uri=none"

@@ -184,7 +184,7 @@ def test_an_interrupted_check_resumes_until_every_video_is_checked(monkeypatch):
         for name, score in {"8.mp4": 0.9, "9.mp4": 0.1}.items()
     }
     monkeypatch.setattr(
-        "gwm.extras.recordings.steps.check_videos",
+        "gwm.extras.recordings.check.check_videos",
         lambda running, images, records: check.check_videos(running, images, records | students),
     )
     assert segment() == segment() == DONE
