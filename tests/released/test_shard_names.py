@@ -14,7 +14,7 @@ MASKS = f"model={LATEST}/tiny-model precision=float32 report.num_samples=0 chunk
 COMMANDS = {
     "flow": ("prepare", "videos", f"{FLOW} decode.clip_frames=4 skip_motionless=false"),
     "sampled-flow": ("prepare", "scenes", f"{FLOW} max_frames=8"),
-    "masks": ("segment", "photos", f"{MASKS} write_objects=true"),
+    "masks": ("segment", "photos", f"{MASKS} write_objects=true cutouts=true"),
     "video-masks": ("segment", "videos", MASKS),
 }
 
