@@ -149,7 +149,8 @@ def test_counts_have_a_column_for_each_class(folder: Path, tmp_path: Path) -> No
 def test_labels_are_read_back_with_their_names_and_numbers(
     folder: Path, tmp_path: Path, kind: str, name: str
 ) -> None:
-    truth = read_object_truth(str(exported(folder / "of-photos", tmp_path / name, f"format={kind}")))
+    output = exported(folder / "of-photos", tmp_path / name, f"format={kind}")
+    truth = read_object_truth(str(output if kind == "coco" else output / "labels"))  # those of both splits
     assert [found.category for found in truth.images[0].objects] == [RED, BLUE]
     assert truth.classes == ((1, RED), (5, BLUE))
     assert GREEN in truth.categories

@@ -16,7 +16,7 @@ import json
 import posixpath
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from tempfile import TemporaryFile
 from typing import Any, NamedTuple
@@ -48,6 +48,7 @@ from gwm.extras.export.shards import (
     why_left_out,
 )
 from gwm.extras.export.single_file import open_single_file
+from gwm.extras.export.validation_split import ExportedImage, split_images
 from gwm.extras.export.written import ExportFolder
 from gwm.formats.input_index import Manifest
 from gwm.formats.masks import Inputs, MaskRow, readable_mask
@@ -60,14 +61,6 @@ from gwm.inputs.web import public_url
 from gwm.io import storage
 from gwm_model.detector.objects import Category
 
-DATA_YAML = b"""\
-# Images to validate with: name a folder of others in `val`.
-train: images
-val: images
-names:
-  0: object
-"""
-"""The template of YOLO's data.yaml. An export replaces its `names`."""
 MAX_YOLO_INDEX = 999
 """YOLO needs a class for every index up to the highest, so classes with higher IDs are renumbered."""
 CVAT_BEGIN = """\
@@ -92,6 +85,7 @@ def write_yolo(config: ExportConfig) -> Counter[str]:
     """Writes a dataset for Ultralytics' segmenters or detectors. An image without objects gets an empty label file.
 
     All images lie in one folder, unless the export's folder `images` is the input folder, whose subfolders then stay.
+    train.txt and val.txt list the images of the two splits.
     """
     dataset = mask_dataset(config)
     folder = ExportFolder(config.output)
@@ -101,6 +95,7 @@ def write_yolo(config: ExportConfig) -> Counter[str]:
     class_indices = _yolo_class_indices(export_classes(config, single_class_id=0))
     polygons = config.format == "yolo"
     names = plain_names(dataset)
+    images = list[ExportedImage]()
 
     def write_image(row: MaskRow, name: str, jpeg: bytes) -> None:
         with readable_mask(row.source):
@@ -109,9 +104,14 @@ def write_yolo(config: ExportConfig) -> Counter[str]:
         key = _rename_images_folders(path) if keeps_subfolders else _flatten_path(path, manifest)
         folder.write(f"images/{key}.jpg", jpeg)
         folder.write(f"labels/{key}.txt", labels.encode())
+        images.append(ExportedImage.of(row, f"images/{key}.jpg", jpeg))
 
     counts = each_image(config, write_image, object_columns(dataset))
-    folder.write("data.yaml", _yolo_data_yaml(class_indices))
+    splits = split_images(images, dataset.video_contents())
+    for split, paths in splits.items():
+        # Ultralytics takes only the paths that begin with `./` as relative to their list.
+        folder.write(f"{split}.txt", "".join(f"./{path}\n" for path in paths).encode())
+    folder.write("data.yaml", _yolo_data_yaml(splits, class_indices))
     return folder.finish(counts)
 
 
@@ -122,13 +122,13 @@ def _yolo_class_indices(classes: Sequence[Category]) -> dict[str, int]:
     return {category.name: category.id for category in classes}
 
 
-def _yolo_data_yaml(class_indices: Mapping[str, int]) -> bytes:
+def _yolo_data_yaml(splits: Iterable[str], class_indices: Mapping[str, int]) -> bytes:
     """Returns the content of data.yaml. Each index below the highest that no class has gets a placeholder name."""
     names = {index: f"unused-{index}" for index in range(max(class_indices.values()))}
     names |= {index: name for name, index in class_indices.items()}
-    before_names = DATA_YAML.partition(b"names:")[0]
-    names_yaml: str = yaml.safe_dump({"names": names})
-    return before_names + names_yaml.encode()
+    content = {split: f"{split}.txt" for split in splits} | {"names": dict(sorted(names.items()))}
+    text: str = yaml.safe_dump(content, sort_keys=False)
+    return text.encode()
 
 
 def _path_without_suffix(row: MaskRow, name: str, names: PlainNames) -> str:

@@ -49,7 +49,7 @@ def area(outline):
     return cv2.contourArea((outline.reshape(-1, 2) * (60, 40)).astype("float32"))
 
 data = check_det_dataset("yolo/data.yaml", autodownload=False)
-read = YOLODataset(img_path=data["train"], data=data, task="segment", augment=False, hyp=DEFAULT_CFG)
+read = YOLODataset(img_path=[data["train"], data["val"]], data=data, task="segment", augment=False, hyp=DEFAULT_CFG)
 say(map(area, label["segments"]) for label in read.labels)
 
 import numpy

@@ -148,7 +148,7 @@ def test_a_damaged_list_removes_nothing(content: str, export: Export, tmp_path: 
     (tmp_path / "mine.txt").touch()
     export("yolo", "photos", tmp_path / "out")
     (tmp_path / "out" / LIST).write_text(content)
-    assert export("png", "photos", tmp_path / "out")["other_files"] == 5
+    assert export("png", "photos", tmp_path / "out")["other_files"] == 7
     assert (tmp_path / "mine.txt").exists()
 
 
