@@ -18,6 +18,10 @@ from gwm_model.postprocessing.boxes import Boxes
 MAX_DETECTIONS = 100
 """AP counts this many objects of an image, as COCO does, unless some image has more true ones."""
 MIN_MATCH_IOU = 0.5
+IMAGES_AT_ONCE = 1024
+"""pycocotools matches the objects of this many images at a time, since it keeps a copy of each, and all their IoUs."""
+ACCUMULATED = ("dtScores", "dtMatches", "dtIgnore", "gtIgnore")
+"""The parts of an image's matches from which pycocotools computes precision and recall."""
 
 Annotation = dict[str, Any]
 """An object as pycocotools takes it, but without its IDs. A true one has `iscrowd`, and a found one a `score`."""
@@ -90,13 +94,20 @@ def average_precisions(
     images: Sequence[ImageComparison], kind: Literal["bbox", "segm"] = "bbox"
 ) -> Float[np.ndarray, " 10"]:
     """Returns COCO's average precision at each IoU from 0.5 to 0.95, in steps of 0.05."""
+    max_detections = max(MAX_DETECTIONS, *(len(image.true) for image in images))
+    matches = []
     with redirect_stdout(io.StringIO()):  # pycocotools prints its progress
-        true = _indexed(images, [image.true for image in images])
-        found = _indexed(images, [image.found for image in images])
-        evaluation = COCOeval(true, found, kind)
-        evaluation.params.areaRng = evaluation.params.areaRng[:1]  # objects of all sizes
-        evaluation.params.maxDets = [max(MAX_DETECTIONS, *(len(image.true) for image in images))]
-        evaluation.evaluate()
+        for first in range(0, len(images), IMAGES_AT_ONCE):
+            some = images[first : first + IMAGES_AT_ONCE]
+            true = _indexed(some, [image.true for image in some])
+            found = _indexed(some, [image.found for image in some])
+            evaluation = COCOeval(true, found, kind)
+            evaluation.params.areaRng = evaluation.params.areaRng[:1]  # objects of all sizes
+            evaluation.params.maxDets = [max_detections]
+            evaluation.evaluate()
+            matches += [each and {key: each[key] for key in ACCUMULATED} for each in evaluation.evalImgs]
+        evaluation.evalImgs = matches
+        evaluation.params.imgIds = evaluation._paramsEval.imgIds = [*range(len(images))]
         evaluation.accumulate()
     precisions = evaluation.eval["precision"][:, :, 0, 0, 0].clip(0)  # -1 if there is no true object
     return np.asarray(precisions.mean(1))

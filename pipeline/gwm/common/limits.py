@@ -31,8 +31,24 @@ MAX_EXAMPLES = 200
 """The most example masks. More would take gigabytes and barely improve a linear probe."""
 MAX_CLASSES = 200
 """The most classes that a model tells apart."""
+MAX_JSON_LABELS_BYTES = 2 * GIB
+"""The largest COCO or LabelMe file. COCO's own training annotations have 450 MB, and those of LVIS 1.1 GB."""
+MAX_TEXT_LABELS_BYTES = 64 * MIB
+"""The largest file of YOLO labels, Pascal VOC's XML, a dataset's list of images or classes, or polygons as text."""
+MAX_DATA_YAML_BYTES = 1 * MIB
+"""The largest description of a YOLO dataset."""
+MAX_OBJECTS_PER_IMAGE = 50_000
+"""The most labelled objects in one image. The densest crowds of public datasets have 20,000."""
+MAX_CORNERS = 50_000
+"""The most corners of a labelled polygon, and of all polygons of a region that is given as text."""
 MAX_COORDINATE_PX = 1_000_000
 """The farthest coordinate in a label file. No image reaches it."""
+MAX_REGION_OUTLINE_PX = 5_000_000
+"""The longest outline of a region's polygons in a frame. pycocotools takes 80 bytes to draw each of its pixels."""
+MAX_MOT_FILE_BYTES = 256 * MIB
+"""The largest file of tracks, which has about six million boxes."""
+MAX_BOXES_PER_FRAME = 5_000
+"""The most boxes in one frame of a file of tracks. Each true one is compared with each predicted one."""
 MAX_ZIPPED_MASK_BYTES = 64 * MIB
 """The largest predicted mask in a zip file, once it is unpacked."""
 

@@ -206,8 +206,8 @@ class _Samples:
             except (UnitError, ValueError, RecursionError, *BROKEN):
                 values = {}
                 self.notes[
-                    f"gwm: some {suffix} files in archives are damaged or over {size_in_words(MAX_SIDECAR_BYTES)}, so "
-                    "their keep_columns are empty."
+                    f"gwm: some {suffix} files in archives are damaged, not in UTF-8 or over "
+                    f"{size_in_words(MAX_SIDECAR_BYTES)}, so their keep_columns are empty."
                 ] = None
             self._fields.setdefault(owner, {}).setdefault(name, []).append(values)
         return None
@@ -217,7 +217,7 @@ class _Samples:
     ) -> dict[str, object]:
         if size_bytes > MAX_SIDECAR_BYTES:
             raise ValueError(size_bytes)
-        text = opened().read(size_bytes).decode("utf-8-sig", errors="replace")
+        text = opened().read(size_bytes).decode("utf-8-sig")
         fields = json.loads(text) if is_json else {}
         fields = {**(fields if isinstance(fields, dict) else {}), name: text}
         return {each: fields[each] for each in self._keep if each in fields}

@@ -5,7 +5,6 @@ store these masks or their digest, so a rerun must draw the same pixels.
 """
 
 import io
-import json
 import math
 import posixpath
 import re
@@ -20,11 +19,11 @@ import PIL.ImageDraw
 from pycocotools import mask as coco
 
 from gwm.common.errors import UnitError
-from gwm.common.limits import MAX_EXAMPLES
+from gwm.common.limits import MAX_EXAMPLES, MAX_JSON_LABELS_BYTES, MAX_TEXT_LABELS_BYTES
 from gwm.formats.masks import decode_mask, encode_mask
 from gwm.io import storage
-from gwm.labels.label_files.coco import CocoAnnotation, CocoFile, CocoImage, Polygons, Runs
-from gwm.labels.label_files.entries import LabelError, errors_of, label_name, parse_json, text_of
+from gwm.labels.label_files.coco import CocoAnnotation, CocoFile, CocoImage, Polygons, Runs, packed
+from gwm.labels.label_files.entries import LabelError, check_num_objects, errors_of, label_name
 from gwm.labels.label_files.labelme import (
     BACKGROUND_LABEL,
     IGNORE_LABEL,
@@ -32,10 +31,11 @@ from gwm.labels.label_files.labelme import (
     LabelMeShape,
     is_labelme,
 )
+from gwm.labels.label_files.reading import ascii_of, read_json, read_text, read_within
 from gwm.labels.label_files.yolo import is_yolo, parse_yolo
 from gwm.media.images import Mask, Size
 
-ANNOTATED = re.compile(rb'"(?:annotations|shapes)"\s*:\s*\[')
+ANNOTATED = re.compile(r'"(?:annotations|shapes)"\s*:\s*\[')
 """Matches the key that identifies a JSON file as COCO or LabelMe annotations."""
 YOLO_SIZE_PX = (1024, 1024)
 """The size at which YOLO polygons are rasterised. Their coordinates are normalised, so any size works."""
@@ -77,21 +77,20 @@ def read_annotations(url: str, folder: str | None = None) -> list[ExampleMask]:
 
     A file that was found in a `folder` need not be an annotation file, and then has no masks.
     """
-    content = storage.read_bytes(url)
     path = posixpath.basename(url) if folder is None else storage.relative(url, folder)
     with errors_of(url):
-        masks = _masks_in(content, path, may_be_other_file=folder is not None)
+        masks = _masks_in(url, path, may_be_other_file=folder is not None)
     root = folder or posixpath.dirname(url)
     return [mask._replace(image_url=storage.follow(root, mask.path)) for mask in masks]
 
 
-def _masks_in(content: bytes, path: str, *, may_be_other_file: bool) -> list[ExampleMask]:
+def _masks_in(url: str, path: str, *, may_be_other_file: bool) -> list[ExampleMask]:
     if path.lower().endswith(".txt"):
-        text = text_of(content)
-        return [_from_yolo(text, path)] if is_yolo(text) else []
-    if may_be_other_file and not ANNOTATED.search(content):
+        is_labels = is_yolo(ascii_of(read_within(url, MAX_TEXT_LABELS_BYTES)))
+        return [_from_yolo(read_text(url), path)] if is_labels else []
+    if may_be_other_file and not ANNOTATED.search(ascii_of(read_within(url, MAX_JSON_LABELS_BYTES))):
         return []
-    parsed = _json_in(content)
+    parsed = read_json(url, packed)
     if is_labelme(parsed):
         labelme_file = LabelMeFile(parsed)
         return [_from_labelme(labelme_file, labelme_file.shapes, path)]
@@ -101,17 +100,11 @@ def _masks_in(content: bytes, path: str, *, may_be_other_file: bool) -> list[Exa
     return _from_coco(coco_file, coco_file.annotations, path)
 
 
-def _json_in(content: bytes) -> Any:
-    """Parses JSON. Bytes that are not Unicode are replaced, as they are in the names of stored digests."""
-    return parse_json(content.decode(json.detect_encoding(content), "replace"))
-
-
 def read_by_label(url: str) -> dict[str, list[ExampleMask]]:
     """Returns a JSON file's masks by LabelMe label or COCO category. Raises UnitError if it cannot be read."""
-    content = storage.read_bytes(url)
     path = posixpath.basename(url)
     with errors_of(url):
-        parsed = _json_in(content)
+        parsed = read_json(url, packed)
         if is_labelme(parsed):
             return _labelme_by_label(LabelMeFile(parsed), path)
         return _coco_by_category(CocoFile(parsed), path)
@@ -146,6 +139,7 @@ def _from_coco(file: CocoFile, annotations: Sequence[CocoAnnotation], path: str)
     masks = []
     for image in file.images:
         name, fit = file.path_and_fit(image)
+        check_num_objects(len(by_image[image.id]), image.title)
         shapes = [_segmentation_of(annotation, name, path) for annotation in by_image[image.id]]
         mask = _of_image(image, shapes, _beside(path, name), fit)
         masks.append(mask._replace(is_used=False) if str(image.id) in older else mask)

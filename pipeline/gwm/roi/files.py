@@ -5,11 +5,13 @@ import re
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
+from itertools import islice
 
 import numpy as np
 
 from gwm.common.console import printable, say_once
 from gwm.common.errors import UnitError, as_gwm_error
+from gwm.common.limits import MAX_CORNERS
 from gwm.config import DecodeLimits
 from gwm.formats.masks import decode_mask, encode_mask
 from gwm.inputs.kinds import IMAGE_SUFFIXES, SIDE_FILES, suffix_of
@@ -17,7 +19,8 @@ from gwm.inputs.legacy_names import escaped
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
 from gwm.labels.annotations import ExampleMask, read_annotations, read_by_label
-from gwm.labels.label_files.entries import text_of
+from gwm.labels.label_files import entries
+from gwm.labels.label_files.reading import read_text
 from gwm.media.images import read_original
 from gwm.roi.shapes import Roi
 
@@ -129,7 +132,9 @@ def read_regions(url: str, limits: DecodeLimits, *, by_label: bool = False) -> d
     if suffix_of(url) == ".json":
         return sandboxed(limits, _of_outlines, url, by_label)
     if suffix_of(url) == ".txt":
-        return {stem_of(url): parse_polygons(text_of(storage.read_bytes(url)), posixpath.basename(url))}
+        with entries.errors_of(url, "text"):
+            text = read_text(url)
+        return {stem_of(url): parse_polygons(text, posixpath.basename(url))}
     region, is_grey = sandboxed(limits, _of_image, url)
     if is_grey:
         say_once(f"gwm: {printable(url)} is not black and white: only its bright parts are the region.")
@@ -172,11 +177,17 @@ def _of_image(url: str) -> tuple[Roi, bool]:
 def parse_polygons(text: str, name: str) -> Roi:
     """Parses polygons separated by newlines or semicolons. Two points make a rectangle. `name` is for errors."""
     size = DRAWN_ON.match(text)
-    lines = text[size.end() if size else 0 :].replace(";", "\n").splitlines()
-    polygons = [_polygon(line, name, in_percent="%" in text) for line in lines if line.strip()]
+    text = text[size.end() if size else 0 :]
+    if len([*islice(re.finditer(r"[^\s,;]+", text), 2 * MAX_CORNERS + 1)]) > 2 * MAX_CORNERS:
+        raise UnitError(
+            f"{name} has more than the {MAX_CORNERS:,} corners that gwm takes: give a mask image instead"
+        )
+    in_percent = "%" in text
+    lines = text.replace(";", "\n").splitlines()
+    polygons = [_polygon(line, name, in_percent=in_percent) for line in lines if line.strip()]
     if not polygons:
         raise UnitError(f"{name} has no polygon")
-    are_fractions = ["%" in text or max(map(abs, each)) <= LARGEST_FRACTION for each in polygons]
+    are_fractions = [in_percent or max(map(abs, each)) <= LARGEST_FRACTION for each in polygons]
     if all(are_fractions):
         return {"polygons": polygons, "units": "fractions"}
     if any(are_fractions):

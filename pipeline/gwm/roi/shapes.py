@@ -9,6 +9,7 @@ import cv2
 import numpy as np
 from pycocotools import mask as coco
 
+from gwm.common.limits import MAX_REGION_OUTLINE_PX
 from gwm.formats.masks import decode_mask
 from gwm.media.ffmpeg.index import Look
 from gwm.media.images import Mask
@@ -58,6 +59,11 @@ def misfits(region: Roi, size_px: Size, look: Look) -> Iterator[Misfit]:
     """Yields the signs that a region was not drawn on a frame of this size, pixel aspect ratio and rotation."""
     frame = f"a frame of {size_px[1]} x {size_px[0]} pixels"
     corners = _corners(region, size_px) if "polygons" in region else []
+    length_px = sum(np.abs(each - np.roll(each, 1, 0)).max(1).sum() for each in corners)
+    if length_px > MAX_REGION_OUTLINE_PX:
+        limit = f"gwm draws up to {MAX_REGION_OUTLINE_PX:,}: give a mask image instead"
+        yield Misfit(f"has an outline of {length_px:,.0f} pixels in {frame}, and {limit}", is_certain=True)
+        return
     reach = np.concatenate([[(0, 0)], *corners]).max(0)
     is_empty, has_shape = not drawn(region, size_px).any(), "size" in region and not is_in_pixels(region)
     if (reach > (1 + SLACK) * np.array(size_px[::-1]) + 1).any():

@@ -21,6 +21,7 @@ import gwm
 from gwm.cli.main import main
 from gwm.commands.segment_plan import plan_segment
 from gwm.commands.train import train
+from gwm.common.errors import GwmError
 from gwm.config import ExportConfig, SegmentConfig
 from gwm.extras.adapt.examples import STARTS_FROM_BUILTIN, without_examples
 from gwm.extras.demo.scenes import render_scene, write_video
@@ -233,7 +234,7 @@ def test_a_calibrated_model_of_small_objects_gives_the_same_objects_everywhere(
         shutil.copy(image, tmp_path / "same")
     scores = scores_of(tmp_path / "same/boxes.json", model=str(fitted.model))
     assert (scores["ap"], scores["mask_ap"], scores["f1"]) == pytest.approx((1, 1, 1))
-    assert "examples_scored" not in scores
+    assert scores["examples_left_out"] == 0
     validated = ValidationImages.open(str(tmp_path / "same/boxes.json")).score(load_segmenter(fitted.model))
     assert (validated.metrics["validation_ap_trained"], validated.metrics["validation_f1_trained"]) == (1, 1)
 
@@ -243,9 +244,7 @@ def test_only_the_objects_of_the_head_get_the_name_of_its_class(fitted: Fitted, 
     assert not read_record(str(tmp_path)).class_name
 
 
-def test_evaluate_says_if_it_scores_an_example_even_under_another_name(
-    fitted: Fitted, tmp_path: Path
-) -> None:
+def test_evaluate_does_not_score_an_example_even_under_another_name(fitted: Fitted, tmp_path: Path) -> None:
     coco = json.loads((fitted.folder / "examples/boxes.json").read_text())
     coco["images"] = [{"id": 0, "file_name": "copy.png"}]
     coco["annotations"] = [annotation for annotation in coco["annotations"] if annotation["image_id"] == 0]
@@ -256,9 +255,8 @@ def test_evaluate_says_if_it_scores_an_example_even_under_another_name(
         tmp_path / "set/copy.png", tmp_path / "masks", model=fitted.model, write_objects=True, **NO_REPORT
     )
     for scored in ({"model": str(fitted.model)}, {"masks": str(tmp_path / "masks")}):
-        scores = scores_of(tmp_path / "set/boxes.json", **scored)
-        assert scores["examples_scored"] == 1
-        assert "1 image that the model was fitted to as examples (a.png)" in scores["warning"]
+        with pytest.raises(GwmError, match="were examples of the model"):
+            scores_of(tmp_path / "set/boxes.json", **scored)
 
 
 def test_a_fit_says_if_it_cannot_start_from_the_model_before_its_examples(

@@ -223,4 +223,4 @@ def test_outlines_behind_a_data_yaml_serve_as_masks_through_its_folder(tmp_path:
 )
 def test_a_wrong_line_of_tracks_is_named_with_its_cause(line: str, cause: str) -> None:
     with pytest.raises(GwmError, match=rf"^Line 2 of gt\.txt is not frame, .*, as {cause}\.$"):
-        parse_mot(f"1,1,0,0,5,5\n{line}".encode("utf-16"), "gt.txt")
+        parse_mot(f"1,1,0,0,5,5\n{line}", "gt.txt")

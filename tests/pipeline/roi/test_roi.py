@@ -67,7 +67,7 @@ def test_units(read, spec, capsys):
     assert not capsys.readouterr().err
 
 
-@pytest.mark.parametrize(("end", "encoding"), [("\r", "ascii"), ("\r\n", "utf-16"), ("\n\n", "utf-8-sig")])
+@pytest.mark.parametrize(("end", "encoding"), [("\r", "ascii"), ("\r\n", "utf-8"), ("\n\n", "utf-8-sig")])
 def test_text_as_editors_save_it(end, encoding):
     Path("a.txt").write_bytes(f"160,0,320,90{end}160\t90\t320\t180{end}".encode(encoding))
     assert np.array_equal(watched("a.txt"), RIGHT)

@@ -25,7 +25,7 @@ from gwm.labels.label_files.entries import errors_of
 from gwm.labels.mask_files import read_mask_file
 from gwm.labels.truth.datasets import files_below, files_of_other_splits, images_among, read_object_truth
 from gwm.labels.truth.files import LABELME, VOC
-from gwm.labels.truth.objects import ImageObjects, ObjectTruth, in_pixels, object_runs
+from gwm.labels.truth.objects import ImageObjects, ObjectTruth, TrueObject, in_pixels, object_runs
 from gwm.labels.truth.pictures import bare_name
 from gwm.labels.truth.splits import TO_TRAIN
 
@@ -55,8 +55,9 @@ class ExampleLabels(NamedTuple):
             return examples_digest(self.masks) if self.masks else None
         images = [image.as_spelled or image for image in self.objects.images]
         named = zip(map(bare_name, self.objects.short_names()), images, strict=True)
+        plain = TrueObject.as_plain_values
         labels = sorted(
-            repr([name, [*map(tuple, each.objects)], [*map(tuple, each.others)]]) for name, each in named
+            repr([name, [*map(plain, each.objects)], [*map(plain, each.others)]]) for name, each in named
         )
         return OF_OBJECTS + hashlib.sha256(repr(labels).encode()).hexdigest()
 

@@ -203,7 +203,7 @@ def _validated_record(
             raise GwmError(
                 f"The teacher in {record['teacher']} is gone: score the detector alone with gwm evaluate."
             )
-        record["validation"] = validation.score(run, teacher, plan.config.tiles, detector)
+        record["validation"] = validation.new_to(detector).score(run, teacher, plan.config.tiles, detector)
         ownership.write_by_product(plan.config.output, RECORD, storage.encode_json(record))
     return record
 

@@ -20,6 +20,7 @@ from gwm.extras.evaluate.objects.classes import PairedClasses
 from gwm.extras.evaluate.objects.scores import ComparedImage, object_scores
 from gwm.extras.evaluate.objects.stages import AT_ONCE, ImagesToCompare, compare_models
 from gwm.extras.evaluate.objects.truth import find_object_truth, with_images
+from gwm.extras.evaluate.own_examples import new_objects
 from gwm.extras.evaluate.validation_images import evenly_sampled
 from gwm.formats.model import Model
 from gwm.io import storage
@@ -78,6 +79,12 @@ class ValidationBoxes:
             among_inputs = None if all(image.url for image in truth.images) else config.images
             truth = with_images(truth, EvaluateConfig(data=data, images=among_inputs, output=""))
         return ValidationBoxes(truth, config.decode)
+
+    def new_to(self, detector: Model) -> "ValidationBoxes":
+        """Returns the images that were no examples of a detector. Raises GwmError if no object is left."""
+        with as_gwm_error(GwmError, "The detector is written, but it is not scored"):
+            truth, _ = new_objects(self.truth, detector.compact_detector().example_images, "validation=")
+        return replace(self, truth=truth)
 
     def score(self, run: Run, teacher: Model | None, tiles: int | None, detector: Model) -> dict[str, Any]:
         """Returns the numbers of images and of true objects, the scores of each model, and any by `classes`."""

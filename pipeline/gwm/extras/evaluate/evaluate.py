@@ -17,6 +17,7 @@ from gwm.engine.workload import Workload
 from gwm.extras.evaluate.layouts import MOT, has_tracks, missing_sentence, read_layout
 from gwm.extras.evaluate.objects.evaluate import evaluate_objects
 from gwm.extras.evaluate.objects.truth import find_object_truth
+from gwm.extras.evaluate.own_examples import new_frames
 from gwm.extras.evaluate.plan import (
     LAYOUT,
     ScoredFrames,
@@ -28,7 +29,6 @@ from gwm.extras.evaluate.plan import (
 from gwm.extras.evaluate.predictions import changes_of, find_predictions
 from gwm.extras.evaluate.report import write_evaluate_report
 from gwm.extras.evaluate.score_sequence import ScoreMasks, ScoreSequence
-from gwm.extras.evaluate.seen_examples import frame_files, seen_examples
 from gwm.extras.evaluate.table import (
     doubts,
     protocol_means,
@@ -62,8 +62,14 @@ def evaluate(config: EvaluateConfig) -> dict[str, Any]:
         return evaluate_objects(config, objects)
     truth = read_layout(config.dataset, config.data)
     predictions = None if config.masks is None else find_predictions(config.masks, config.decode)
-    planned = plan_scores(config, truth, predictions)  # this reports a missing mask or frame
-    job = evaluation_job(config, image_files(planned), (frames.sequence for frames in planned))
+    annotated = plan_scores(config, truth, predictions)
+    job = evaluation_job(config, image_files(annotated), (frames.sequence for frames in annotated))
+    planned = new_frames(job.config, annotated, predictions)
+    titles = [title for frames in planned for title in frames.titles]
+    counts = {"examples_left_out": sum(len(frames.names) for frames in annotated) - len(titles)}
+    if predictions is not None:
+        places = [place for frames in planned for place in frames.masks]
+        counts["missing_masks"] = predictions.count_missing(places, titles)
     if truth.missing:
         say(f"gwm: {missing_sentence(truth, config.data)}")
 
@@ -75,7 +81,7 @@ def evaluate(config: EvaluateConfig) -> dict[str, Any]:
     else:
         stage = ScoreMasks(job, predictions)
     left = {(frames.sequence, frames.names[0]): frames for frames in planned}
-    num_frames = sum(len(frames.names) for frames in planned)
+    num_frames = len(titles)
     are_videos = all(frames.is_video for frames in planned)
     workload = Workload.of_frames(num_frames) if are_videos else Workload.of_images(num_frames)
     with open_run(job, SharedOptions.of(config), workload) as run:
@@ -92,8 +98,7 @@ def evaluate(config: EvaluateConfig) -> dict[str, Any]:
             means = protocol_means(table, truth, config.protocol)
             write_scores(running, table, score_metrics(means))
             num_resized = sum(some.num_resized for some in scored)
-            scores = score_summary(means, truth) | quality_correlation(table)
-            scores |= seen_examples(job.config, frame_files(planned))
+            scores = score_summary(means, truth) | quality_correlation(table) | counts
             summary = running.write_summary({"done": len(scored)}, **scores, resized_masks=num_resized)
         write_evaluate_report(job.config, scored, table, summary, executor=running.executor)
     return summary
@@ -102,7 +107,7 @@ def evaluate(config: EvaluateConfig) -> dict[str, Any]:
 def evaluate_tracks(config: EvaluateConfig) -> dict[str, Any]:
     """Scores tracks against MOTChallenge ground truth, writes a row for each sequence, and returns the summary.
 
-    The tracks come from an output of `gwm segment` or from MOTChallenge files.
+    The tracks come from an output of `gwm segment` or from MOTChallenge files. A sequence without any scores 0.
     """
     # These need scipy, which is slow to import.
     from gwm.extras.evaluate.mot_files import counted, find_mot_files, paired, parse_mot, read_mot
@@ -127,18 +132,22 @@ def evaluate_tracks(config: EvaluateConfig) -> dict[str, Any]:
         )
     if missing := sorted(truth.keys() - pairs):
         say(
-            f"gwm: {len(missing):,} of {len(truth):,} sequences have no tracks to score, as {printable(missing[0])}."
+            f"gwm: {len(missing):,} of {len(truth):,} sequences, such as {printable(missing[0])}, have no tracks in "
+            f"{config.masks}, so their objects count as missed."
         )
     job = resolve("evaluate", config, None, layout=LAYOUT, has_network=False)
     workload, rows = Workload.of_images(0), list[dict[str, Any]]()
     with (
         open_run(job, SharedOptions.of(config), workload) as run,
-        run.start(job, workload, unit="videos", total=len(pairs)) as running,
+        run.start(job, workload, unit="videos", total=len(truth)) as running,
     ):
         link_scored(run.logger, job)
-        for name, other in pairs.items():
-            true = read_mot(truth[name])
-            found = read_mot(files[other]) if files else parse_mot(b"".join(lines[other]), other)
+        for name, url in truth.items():
+            true, other = read_mot(url), pairs.get(name, "")
+            if other in files:
+                found = read_mot(files[other])
+            else:
+                found = parse_mot(b"".join(lines.get(other, ())).decode(), other)
             rows.append({"sequence": name, **track_scores(*counted(true, found))})
             running.progress.advance()
         ownership.delete_file(job.output.url, NAME)  # an earlier evaluation's report

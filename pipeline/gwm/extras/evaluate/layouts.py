@@ -21,6 +21,7 @@ from gwm.common.errors import GwmError
 from gwm.inputs.kinds import IMAGE_SUFFIXES, SIDE_FILES
 from gwm.inputs.legacy_names import escaped
 from gwm.io import storage
+from gwm.labels.label_files.reading import ascii_start
 
 AUTO, MOT = "auto", "mot"
 IMAGES = "images"
@@ -137,7 +138,7 @@ def has_tracks(dataset: str, data: str) -> bool:
     if not storage.is_folder(data):
         return data.endswith(".txt")
     texts = () if fitting_layouts(data) else (url for url in storage.list_files(data) if url.endswith(".txt"))
-    return any(re.match(rb"\W*(?:[-+.\de]+, ?){5}", storage.read_bytes(url)) for url in islice(texts, 16))
+    return any(re.match(r"\W*(?:[-+.\de]+[,;] ?){5}", ascii_start(url)) for url in islice(texts, 16))
 
 
 def fitting_layouts(data: str) -> list[str]:

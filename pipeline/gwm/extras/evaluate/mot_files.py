@@ -1,16 +1,20 @@
 """Finds and reads MOTChallenge text files, and selects the boxes that are scored."""
 
 import posixpath
-from collections.abc import Collection
+from array import array
+from collections import Counter, defaultdict
+from collections.abc import Collection, Sequence
 
 import numpy as np
 from scipy.optimize import linear_sum_assignment
 
 from gwm.common.console import printable, say
-from gwm.common.errors import GwmError
+from gwm.common.errors import GwmError, as_gwm_error
+from gwm.common.limits import MAX_BOXES_PER_FRAME, MAX_MOT_FILE_BYTES
 from gwm.extras.evaluate.track_metrics import Rows, overlaps
 from gwm.io import storage
-from gwm.labels.label_files.entries import LabelError, shown, text_of
+from gwm.labels.label_files.entries import LabelError, shown
+from gwm.labels.label_files.reading import read_text
 
 DISTRACTORS = (2, 7, 8, 12)
 """MOT17's classes of riders, people who never move, dummies and reflections."""
@@ -65,7 +69,9 @@ def _is_of_cvat(url: str) -> bool:
 
 def read_mot(url: str) -> np.ndarray:
     """Reads a MOTChallenge file with `parse_mot`, and shifts frames and pixels that count from 0 to count from 1."""
-    rows = parse_mot(storage.read_bytes(url), url)
+    with as_gwm_error(LabelError, printable(f"{url} cannot be read")):
+        text = read_text(url, MAX_MOT_FILE_BYTES)
+    rows = parse_mot(text, url)
     if not len(rows):
         return rows
     first_frame = rows[:, FRAME].min()
@@ -103,25 +109,25 @@ def paired(truth: Collection[str], found: Collection[str]) -> dict[str, str]:
 
     Two sequences match if they have the same path, or the same base name and it is unique on both sides.
     """
-    pairs = {}
+    true_base_names = Counter(map(posixpath.basename, truth))
+    found_by_base_name = defaultdict[str, list[str]](list)
+    for name in found:
+        found_by_base_name[posixpath.basename(name)].append(name)
+    pairs = {name: name for name in {*truth} & {*found}}
     for name in truth:
-        rivals, namesakes = (
-            [each for each in names if posixpath.basename(each) == posixpath.basename(name)]
-            for names in (truth, found)
-        )
-        if name in found or len(rivals) == len(namesakes) == 1:
-            pairs[name] = name if name in found else namesakes[0]
+        namesakes = found_by_base_name[posixpath.basename(name)]
+        if true_base_names[posixpath.basename(name)] == len(namesakes) == 1:
+            pairs[name] = namesakes[0]
     return pairs
 
 
-def parse_mot(content: bytes, name: str) -> np.ndarray:
+def parse_mot(text: str, name: str) -> np.ndarray:
     """Parses a MOTChallenge file into an array with the columns of `Rows`, followed by the flag and the class.
 
-    Raises GwmError for a malformed line, and for an object that appears twice in a frame.
+    Raises GwmError for a malformed line, for an object that appears twice in a frame, and for too many in one.
     """
-    rows = list[list[float]]()
-    seen = set[tuple[float, float]]()
-    for number, line in enumerate(text_of(content).splitlines(), 1):
+    numbers, line_numbers = array("d"), array("q")
+    for number, line in enumerate(text.splitlines(), 1):
         if not line.strip():
             continue
         try:
@@ -131,15 +137,32 @@ def parse_mot(content: bytes, name: str) -> np.ndarray:
                 printable(f"Line {number} of {name} is not {', '.join(COLUMNS)}, as {error}.")
             ) from error
         frame, track, left, top, width, height, flag, *_ = *values, 1.0
-        if track != NO_TRACK and (frame, track) in seen:
-            raise GwmError(
-                f"{printable(name)} has object {track:g} twice in frame {frame:g}, again in line {number}."
-            )
         # In a line of ten columns, the last three are world coordinates, and there is no class.
         kind = values[7] if len(values) == 9 else 1.0
-        seen.add((frame, track))
-        rows.append([frame, track, left, top, left + width, top + height, flag, kind])
-    return np.reshape(rows, (-1, 8))
+        numbers.extend((frame, track, left, top, left + width, top + height, flag, kind))
+        line_numbers.append(number)
+    rows = np.frombuffer(numbers).reshape(-1, 8)
+    _check_frames(rows, line_numbers, printable(name))
+    return rows
+
+
+def _check_frames(rows: np.ndarray, line_numbers: Sequence[int], name: str) -> None:
+    """Raises GwmError if a frame has an object twice, or more boxes than can be matched."""
+    order = np.lexsort((rows[:, TRACK], rows[:, FRAME]))
+    frames, tracks = rows[order, FRAME], rows[order, TRACK]
+    repeats = order[1:][(np.diff(frames) == 0) & (np.diff(tracks) == 0) & (tracks[1:] != NO_TRACK)]
+    if len(repeats):
+        first = repeats.min()
+        raise GwmError(
+            f"{name} has object {rows[first, TRACK]:g} twice in frame {rows[first, FRAME]:g}, again in line "
+            f"{line_numbers[first]}."
+        )
+    frames, counts = np.unique(frames, return_counts=True)
+    if counts.max(initial=0) > MAX_BOXES_PER_FRAME:
+        raise GwmError(
+            f"{name} has {counts.max():,} boxes in frame {frames[counts.argmax()]:g}, and gwm scores up to "
+            f"{MAX_BOXES_PER_FRAME:,} in one frame."
+        )
 
 
 def _parse_line(line: str) -> list[float]:

@@ -120,8 +120,13 @@ class FramesToScore:
     in_paper: Sequence[bool]
     images: FrameList
     """All images of the sequence. `frame_index` holds positions in this list."""
-    masks: Sequence[Place] = ()
-    """The locations of the masks to score. It is empty if a model predicts them."""
+    masks: Sequence[Place | None] = ()
+    """The locations of the masks to score, with None for a missing one. It is empty if a model predicts them."""
+
+    @property
+    def titles(self) -> list[str]:
+        """What messages call each frame."""
+        return [f"{self.sequence}/{name}" if self.is_video else name for name in self.names]
 
     def part(self, first: int, stop: int) -> "FramesToScore":
         """Returns a copy with only the frames in the slice `first:stop`."""
@@ -151,7 +156,7 @@ def plan_scores(
 ) -> list[FramesToScore]:
     """Returns the units of scoring work: one for each video, or one for every 64 single images.
 
-    Raises GwmError if a mask or a frame is missing.
+    Raises GwmError if a frame is missing.
     """
     find = _frame_finder(config, truth)
     planned: list[FramesToScore] = []
@@ -185,7 +190,9 @@ def plan_scores(
     return planned
 
 
-def _places(predictions: Predictions, sequence: AnnotatedSequence, positions: Sequence[int]) -> list[Place]:
+def _places(
+    predictions: Predictions, sequence: AnnotatedSequence, positions: Sequence[int]
+) -> list[Place | None]:
     if sequence.is_video:
         return [predictions.find(sequence, position) for position in positions]
     return predictions.find_images(

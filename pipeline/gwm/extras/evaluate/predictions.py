@@ -14,9 +14,9 @@ from dataclasses import dataclass, field
 from pathlib import PurePosixPath
 from typing import Any, Literal, NamedTuple
 
-from gwm.common.console import say
+from gwm.common.console import printable, say
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
-from gwm.common.limits import MAX_ZIPPED_MASK_BYTES
+from gwm.common.limits import MAX_ZIPPED_MASK_BYTES, size_in_words
 from gwm.config import DecodeLimits
 from gwm.extras.evaluate.layouts import AnnotatedSequence, frame_name
 from gwm.extras.export.changes import InputChanges, find_changes
@@ -34,7 +34,7 @@ from gwm.labels.truth.pairing import Label, Pairing
 from gwm.labels.truth.pictures import Picture
 from gwm.resume.moves import with_inputs_nearby
 
-ROW_COLUMNS = ("source", "frame_index", "height_px", "width_px", "mask_rle", "error")
+ROW_COLUMNS = ("source", "frame_index", "height_px", "width_px", "mask_rle")
 
 Kind = Literal["shards", "folder", "zip"]
 
@@ -51,13 +51,16 @@ class Place:
     """The name of the input that the shard's row was made from."""
     quality: float | None = None
     """The quality in the shard's row, or NaN if the row has none. It is None for a PNG."""
+    has_failed: bool = False
+    """Whether the shard's row has an error instead of a mask."""
 
 
 class Paired(NamedTuple):
     """The masks of labelled images, the inputs they were made from, and a warning if those look like other images."""
 
-    places: list[Place]
-    pictures: list[Picture]
+    places: list[Place | None]
+    """None for an image without a mask."""
+    pictures: list[Picture | None]
     doubt: str
 
 
@@ -73,8 +76,12 @@ class Predictions:
     changes: InputChanges | None = field(default=None, repr=False)
     """How the inputs of the mask shards have changed since they were segmented. It is None for PNGs."""
 
-    def find(self, sequence: AnnotatedSequence, position: int) -> Place:
-        """Returns the location of a frame's mask. Raises GwmError if the mask is missing or not unique."""
+    def videos(self) -> dict[str, Source]:
+        """Returns the videos and folders of frames that were segmented and are still there, by name."""
+        return {each.name: each for each in self.changes.videos} if self.changes else {}
+
+    def find(self, sequence: AnnotatedSequence, position: int) -> Place | None:
+        """Returns the location of a frame's mask, or None if it has none. Raises GwmError if it has two."""
         name = sequence.frame_names[position]
         if not sequence.is_video:
             return self.find_images([(sequence.frame_urls[position], "")]).places[0]
@@ -82,9 +89,9 @@ class Predictions:
         return self._only(found, f"{sequence.name}/{name}")
 
     def find_images(self, labels: Sequence[Label], root: str = "") -> Paired:
-        """Pairs labelled images with the masks of stills or frames. Raises GwmError unless each has exactly one."""
+        """Pairs labelled images with the masks of stills or frames. Raises GwmError if an image has two."""
         by_picture = defaultdict[Picture, dict[Place, None]](dict)
-        videos = {each.name: each for each in self.changes.videos} if self.changes else {}
+        videos = self.videos()
         for (_, frame), places in self.places.items():
             for place in places:
                 index = frame if isinstance(frame, int) else None
@@ -103,11 +110,24 @@ class Predictions:
             )
         pairs = zip(labels, pictures, strict=True)
         places = [self._only([*by_picture[each]] if each else [], path) for (path, _), each in pairs]
-        found = [*filter(None, pictures)]
-        doubt = pairing.doubt(labels, found) if self.kind == "shards" else ""
+        doubt = pairing.doubt(labels, pictures) if self.kind == "shards" else ""
         if doubt:
             say(f"gwm: {doubt}")
-        return Paired(places, found, doubt)
+        return Paired(places, pictures, doubt)
+
+    def count_missing(self, places: Sequence[Place | None], names: Sequence[str]) -> int:
+        """Says how many of the named images have no mask, and returns that. Raises GwmError if none has one."""
+        missing = [printable(name) for place, name in zip(places, names, strict=True) if place is None]
+        if not missing:
+            return 0
+        new = self.changes.sentence_of_new() if self.changes else ""
+        if len(missing) == len(places):
+            raise GwmError(f"masks={self.url} holds no mask of {missing[0]}. {new}".strip())
+        say(
+            f"gwm: {len(missing):,} of {len(places):,} images, such as {missing[0]}, have no mask in {self.url}, so "
+            f"their objects count as missed. {new}".strip()
+        )
+        return len(missing)
 
     def _source(self, place: Place, frame_index: int | None) -> Source:
         """Returns the input that a mask was made from. For a PNG, only its own path without the suffix is known."""
@@ -121,10 +141,9 @@ class Predictions:
             return Source(url=url, name=place.source, kind="image")
         return Source(url=url, name=place.source, kind="video" if suffix_of(url) in KINDS else "frames")
 
-    def _only(self, found: list[Place], frame: str) -> Place:
+    def _only(self, found: list[Place], frame: str) -> Place | None:
         if not found:
-            new = self.changes.sentence_of_new() if self.changes else ""
-            raise GwmError(f"masks={self.url} holds no mask of {frame}. {new}".strip())
+            return None
         if changes := self.changes:
             changed = {place: changes.of(unit_of(place.file), place.source) for place in found}
             if not (found := [place for place in found if not changed[place]]):
@@ -134,7 +153,7 @@ class Predictions:
         if len(found) > 1:
             several = " and ".join(place.source or place.file for place in found[:2])
             raise GwmError(f"masks={self.url} holds two masks of {frame}: {several}.")
-        return found[0]
+        return None if found[0].has_failed else found[0]
 
 
 def find_predictions(url: str, limits: DecodeLimits) -> Predictions:
@@ -224,7 +243,8 @@ def _read_member(url: str, archive: zipfile.ZipFile, name: str) -> bytes:
     """Reads a member of a zip, up to its declared size. Raises GwmError if that size is above MAX_ZIPPED_MASK_BYTES."""
     info = archive.getinfo(name)
     if info.file_size > MAX_ZIPPED_MASK_BYTES:
-        raise GwmError(f"{url}: {name} is no mask: it unpacks to {info.file_size} bytes.")
+        limit = size_in_words(MAX_ZIPPED_MASK_BYTES)
+        raise GwmError(f"{url}: {name} unpacks to more than the {limit} that a mask may have.")
     with _zip_errors(f"{url}: {name} cannot be unpacked"):
         return archive.read(info)
 
@@ -233,10 +253,12 @@ def _shard_places(url: str, limits: DecodeLimits) -> dict[tuple[str, int | str],
     """Returns the locations of a dataset's masks by sequence and frame index, or for images by folder and name."""
     places: dict[tuple[str, int | str], list[Place]] = {}
     for shard in Dataset.read(url, kind="masks").shards():
-        columns = read_columns(shard, ("source", "frame_index", "quality"), limits, optional=["quality"])
-        for row, (source, frame_index, quality) in enumerate(zip(*columns.values(), strict=True)):
+        names = ("source", "frame_index", "quality", "error")
+        columns = read_columns(shard, names, limits, optional=["quality"])
+        for row, (source, frame_index, quality, error) in enumerate(zip(*columns.values(), strict=True)):
             known = math.nan if quality is None else quality
-            place, path = Place(file=shard, row=row, source=source, quality=known), PurePosixPath(source)
+            place = Place(file=shard, row=row, source=source, quality=known, has_failed=error is not None)
+            path = PurePosixPath(source)
             key = (
                 (path.parent.name, path.stem) if frame_index is None else (sequence_name(source), frame_index)
             )
@@ -247,7 +269,7 @@ def _shard_places(url: str, limits: DecodeLimits) -> dict[tuple[str, int | str],
 def shard_rows(
     places: Iterable[Place], limits: DecodeLimits, more: Sequence[str] = ()
 ) -> Iterator[dict[str, Any]]:
-    """Yields the shard row at each location, with the optional columns `more`. Raises GwmError if one has no mask.
+    """Yields the shard row at each location, with the optional columns `more`.
 
     The last shard read stays in memory, because a sequence's frames are usually in one shard.
     """
@@ -256,10 +278,7 @@ def shard_rows(
         if place.file != opened:
             opened = place.file
             columns = read_columns(opened, (*ROW_COLUMNS, *more), limits, optional=more)
-        row = {name: column[place.row] for name, column in columns.items()}
-        if row["mask_rle"] is None:
-            raise GwmError(f"{_where(row)} has no mask: {row['error']}.")
-        yield row
+        yield {name: column[place.row] for name, column in columns.items()}
 
 
 def _where(row: dict[str, Any]) -> str:

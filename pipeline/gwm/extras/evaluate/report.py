@@ -66,6 +66,7 @@ def evaluation_report(
             "ground truth": config.data,
             "frames": f"{summary['frames']:,} in {len(summary['sequences']):,} sequences",
             "masks of another size": f"{summary['resized_masks']:,}",
+            **left_out_and_missing(summary),
             **({"sequences that are not there": ", ".join(missing)} if missing else {}),
             "gwm": summary["version"],
         },
@@ -75,6 +76,12 @@ def evaluation_report(
         scores=score_tables(table, summary),
         commands=[summary],
     )
+
+
+def left_out_and_missing(summary: Mapping[str, Any]) -> dict[str, str]:
+    """Returns a report's facts on the examples that were not scored and the images without a mask, if there are any."""
+    labels = {"examples_left_out": "examples left out", "missing_masks": "images without a mask"}
+    return {label: f"{summary[name]:,}" for name, label in labels.items() if summary.get(name)}
 
 
 def read_score_table(url: str) -> pa.Table:

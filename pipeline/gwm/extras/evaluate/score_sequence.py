@@ -30,7 +30,8 @@ class ScoreSequence(Stage[FramesToScore, ScoredFrames]):
 class ScoreMasks(ScoreSequence):
     """Scores existing masks with J and F, and single images also with pixel accuracy and F_beta.
 
-    A mask of another size than its ground truth is sampled at the centres of the truth's pixels.
+    A mask of another size than its ground truth is sampled at the centres of the truth's pixels. A missing mask
+    counts as an empty one.
     """
 
     def __init__(self, job: Job[EvaluateConfig], predictions: Predictions) -> None:
@@ -40,10 +41,12 @@ class ScoreMasks(ScoreSequence):
     def work(self, unit: FramesToScore) -> Iterator[ScoredFrames]:
         """Reads the masks of a unit's frames, and yields their scores."""
         score = mask_scores if unit.is_video else image_scores
-        masks = read_predictions(self._url, self._kind, unit.masks, self._limits, soft=not unit.is_video)
+        places = filter(None, unit.masks)
+        masks = read_predictions(self._url, self._kind, places, self._limits, soft=not unit.is_video)
         scores, samples, num_resized = list[Scores](), list[Sample](), 0
-        for number, (mask, truth_url) in enumerate(zip(masks, unit.truth_urls, strict=True)):
+        for number, (place, truth_url) in enumerate(zip(unit.masks, unit.truth_urls, strict=True)):
             truth, void = read_truth(truth_url, self._limits)
+            mask = next(masks) if place else np.zeros_like(truth)
             num_resized += mask.shape != truth.shape
             mask = _resized(mask, truth.shape)
             scores.append(score(mask, truth, void) | truth_checks(mask > 0.5, truth, void))

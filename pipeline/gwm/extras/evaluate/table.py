@@ -125,7 +125,8 @@ def quality_correlation(scores: pa.Table) -> dict[str, float]:
     """Returns Spearman's rank correlation of mask quality with J for the summary, or an empty dict if undefined."""
     if "quality" not in scores.column_names:
         return {}
-    columns = np.asarray([scores["quality"], scores["j"]])
+    with_masks = scores.select(["quality", "j"]).drop_null()
+    columns = np.asarray(with_masks.columns)
     if not (np.ptp(columns, axis=1) > 0).all():  # all equal, or NaN
         return {}
     return {"quality_correlation": float(np.corrcoef([_ranks(column) for column in columns])[0, 1])}
@@ -194,7 +195,8 @@ def _rows(scored: ScoredFrames, protocol: str) -> Iterator[dict[str, Any]]:
     for number, scores in enumerate(scored.scores):
         suffix = "" if "j" in scores else f"_{protocol}"
         asked = {name.removesuffix(suffix): score for name, score in scores.items() if name.endswith(suffix)}
-        quality = frames.masks[number].quality if frames.masks else None
+        place = frames.masks[number] if frames.masks else None
+        quality = place.quality if place else None
         yield {
             "sequence": frames.sequence,
             "frame_index": int(frames.frame_index[number]),

@@ -1,7 +1,9 @@
 """Parses COCO's JSON, also as CVAT, Label Studio, Roboflow, supervision and X-AnyLabeling write it."""
 
 import re
-from collections.abc import Hashable, Mapping
+from array import array
+from collections.abc import Hashable, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property
 from typing import Any, Literal
 from urllib.parse import unquote
@@ -17,10 +19,19 @@ UPLOADED = re.compile(r"(?<![^/])[0-9a-f]{8}(-|__)(?=[^/]+$)")
 MIN_POLYGON_NUMBERS = 6
 """A polygon has at least three corners. Shorter outlines are slips of the hand."""
 
-Polygons = list[list[float]]
+Polygons = list[Sequence[float]]
 """The parts of an outline, each as x and y of its corners."""
 Runs = dict[str, Any]
 """A mask as its `size` and its compressed run lengths, `counts`."""
+
+
+def packed(fields: dict[str, Any]) -> dict[str, Any]:
+    """Turns an annotation's polygons into arrays while its file is parsed. As lists, they would take gigabytes."""
+    parts = fields.get("segmentation")
+    if isinstance(parts, list) and all(isinstance(part, list) for part in parts):
+        with suppress(TypeError, OverflowError):  # what is no number is converted or named when it is read
+            fields["segmentation"] = [array("d", part) for part in parts]
+    return fields
 
 
 class CocoCategory(Entry):
@@ -110,15 +121,15 @@ class CocoAnnotation(Entry):
             return _parse_runs(Entry(value, f"the mask of {self.title}"))
         if not isinstance(value, list):
             raise self.wrong_value("segmentation", value, "polygons or run lengths")
-        if not isinstance(value[0], list):  # some tools leave out the list around a single polygon
+        if not isinstance(value[0], list | array):  # some tools leave out the list around a single polygon
             return self._polygons([value]) or None
         return self._polygons(value)
 
     def _polygons(self, parts: list[Any]) -> Polygons:
         for part in parts:
-            if not isinstance(part, list):
+            if not isinstance(part, list | array):
                 raise self.wrong_value("segmentation", part, "a polygon")
-        return [self.coordinates("segmentation", part) for part in parts if len(part) >= MIN_POLYGON_NUMBERS]
+        return [self.polygon("segmentation", part) for part in parts if len(part) >= MIN_POLYGON_NUMBERS]
 
 
 class CocoFile(Entry):

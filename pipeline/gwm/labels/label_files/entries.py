@@ -2,15 +2,15 @@
 
 import json
 import math
-import re
 import unicodedata
+from array import array
 from collections.abc import Hashable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
 from gwm.common.console import printable
 from gwm.common.errors import UnitError
-from gwm.common.limits import MAX_COORDINATE_PX
+from gwm.common.limits import MAX_COORDINATE_PX, MAX_CORNERS, MAX_OBJECTS_PER_IMAGE
 from gwm.media.images import Size
 
 EntryType = TypeVar("EntryType", bound="Entry")
@@ -97,13 +97,27 @@ class Entry:
 
     def coordinates(self, key: str, values: Sequence[Any]) -> list[float]:
         """Returns values of a field as positions in an image."""
+        if len(values) > 2 * MAX_CORNERS:
+            raise self.error(too_many(len(values) // 2, "corners", MAX_CORNERS))
         numbers = [self.number(key, value) for value in values]
         for number in numbers:
             if not abs(number) < MAX_COORDINATE_PX:
                 raise LabelError(
-                    f"in {self.title}, a corner is at {number:g}, which is not a position in an image"
+                    f"in {self.title}, a corner is at {number:g}, which is not a position in an image of up to "
+                    f"{MAX_COORDINATE_PX:,} pixels a side"
                 )
         return numbers
+
+    def polygon(self, key: str, values: Sequence[Any]) -> Sequence[float]:
+        """Returns the `coordinates` of a polygon as an array, which takes a quarter of a list's memory."""
+        # The norm exceeds every value, and is quick to compute.
+        if (
+            isinstance(values, array)
+            and len(values) <= MAX_CORNERS
+            and math.hypot(*values) < MAX_COORDINATE_PX
+        ):
+            return values
+        return array("d", self.coordinates(key, values))
 
     def degrees(self, key: str, value: Any) -> float:
         """Returns a value of a field as an angle, which is 0 if the value is empty."""
@@ -116,7 +130,7 @@ class Entry:
         """Returns a value of a field as an image's height or width, which is 0 if the value is empty."""
         side_px = self.number(key, value or 0)
         if not abs(side_px) < MAX_COORDINATE_PX:
-            raise self.wrong_value(key, value, "the side of an image")
+            raise self.wrong_value(key, value, f"the side of an image, up to {MAX_COORDINATE_PX:,} pixels")
         return int(side_px)
 
     def stated_size(self, height_key: str, width_key: str) -> Size | None:
@@ -136,30 +150,20 @@ def shown(value: object) -> str:
     return text if len(text) <= MAX_CHARACTERS_SHOWN else f"{text[:MAX_CHARACTERS_SHOWN]}…"
 
 
-def parse_json(text: str) -> Any:
-    """Parses JSON. Raises LabelError with the place at which it is damaged."""
-    if not text.strip():
-        raise LabelError("it is empty")
-    if not text.lstrip().startswith(("{", "[")):
-        raise LabelError(f"it is not JSON, but begins with {shown(text.strip())}")
-    try:
-        return json.loads(text)
-    except json.JSONDecodeError as error:
-        raise damaged_at("JSON", error.lineno, error.colno) from error
+def too_many(count: int, things: str, limit: int) -> str:
+    """Returns the cause for an entry that is past a limit, such as `has 9 corners, and gwm takes up to 8`."""
+    return f"has {count:,} {things}, and gwm takes up to {limit:,}"
+
+
+def check_num_objects(count: int, owner: str = WHOLE_FILE) -> None:
+    """Raises LabelError if an image, which messages call `owner`, has more objects than can be scored."""
+    if count > MAX_OBJECTS_PER_IMAGE:
+        raise LabelError(f"{owner} {too_many(count, 'objects', MAX_OBJECTS_PER_IMAGE)} in one image")
 
 
 def damaged_at(language: str, line: int, column: int) -> LabelError:
     """Returns the error for a text that is not valid JSON, XML or YAML. Lines and columns count from 1."""
     return LabelError(f"its {language} is damaged or cut off in line {line}, column {column}")
-
-
-def text_of(content: bytes) -> str:
-    """Decodes a text file by its byte order mark, as UTF-8, by its XML declaration, or else as Windows saves it."""
-    declared = re.findall(rb"\A<\?xml[^>]* encoding=.([\w-]+)", content)
-    for encoding in (json.detect_encoding(content), *map(bytes.decode, declared)):
-        with suppress(ValueError, LookupError):
-            return content.decode(encoding)
-    return content.decode("cp1252", "replace")
 
 
 def label_name(value: object) -> str:

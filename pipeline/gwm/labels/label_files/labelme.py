@@ -5,7 +5,7 @@ from collections.abc import Hashable
 from functools import cached_property
 from typing import Any
 
-from gwm.labels.label_files.entries import Entry, as_key, is_set
+from gwm.labels.label_files.entries import Entry, as_key, check_num_objects, is_set
 from gwm.media.images import Size
 
 IGNORE_LABEL = "__ignore__"
@@ -85,6 +85,7 @@ class LabelMeFile(Entry):
     @cached_property
     def shapes(self) -> list[LabelMeShape]:
         """The shapes, in the order in which they were drawn."""
+        check_num_objects(len(self.required_list("shapes", "a list")))
         return self.entries("shapes", "shape", LabelMeShape)
 
     @property

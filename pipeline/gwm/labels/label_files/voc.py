@@ -5,7 +5,8 @@ from typing import NamedTuple
 from xml.etree import ElementTree
 
 from gwm.labels.label_files.coco import MIN_POLYGON_NUMBERS, Polygons
-from gwm.labels.label_files.entries import Entry, LabelError, damaged_at, is_set
+from gwm.labels.label_files.entries import Entry, LabelError, check_num_objects, damaged_at, is_set
+from gwm.labels.label_files.reading import ascii_of
 from gwm.media.images import Size
 
 EDGES = ("xmin", "ymin", "xmax", "ymax")
@@ -31,11 +32,12 @@ class VocFile(NamedTuple):
     is_of_labelme: bool
 
 
-def parse_voc(text: str) -> VocFile:
+def parse_voc(content: bytes) -> VocFile:
     """Parses a file. Raises LabelError if it is damaged, or another kind of XML."""
-    root = _parse_xml(text)
+    root = _parse_xml(content)
     if root.tag != "annotation":
         raise LabelError(f"it begins with <{root.tag}>, and not with <annotation>; export COCO instead")
+    check_num_objects(len(root.findall("object")))
     # The original datasets, Roboflow and supervision count pixels from 1, but CVAT and most other tools from 0.
     first_pixel = int(bool(re.search("voc|roboflow", root.findtext("source/database", "").lower())))
     objects = [
@@ -51,18 +53,25 @@ def parse_voc(text: str) -> VocFile:
     return VocFile(file_name, objects, size_px or labelme_size_px, is_of_labelme=labelme_size_px is not None)
 
 
-def _parse_xml(text: str) -> ElementTree.Element:
-    if "<!ENTITY" in text:
+def _parse_xml(content: bytes) -> ElementTree.Element:
+    if "<!ENTITY" in ascii_of(content):
         raise LabelError("it defines XML entities")
-    stripped = text.lstrip()
+    stripped = content.lstrip()
     if not stripped:
         raise LabelError("it is empty")
     try:
         return ElementTree.fromstring(stripped)  # noqa: S314  it has no entities
+    except (LookupError, ValueError) as error:
+        raise LabelError("it declares an encoding that cannot be read; save the file as UTF-8") from error
     except ElementTree.ParseError as error:
         line, column = error.position
-        lines_stripped = text.count("\n") - stripped.count("\n")
-        raise damaged_at("XML", lines_stripped + line, column + 1) from error
+        lines_stripped = content.count(b"\n") - stripped.count(b"\n")
+        damage = damaged_at("XML", lines_stripped + line, column + 1)
+        if content.isascii():
+            raise damage from error
+        raise LabelError(
+            f"{damage}, or it is neither in UTF-8 nor in an encoding that it declares"
+        ) from error
 
 
 def _parse_object(element: ElementTree.Element, title: str, first_pixel: int) -> VocObject:

@@ -7,9 +7,10 @@ from typing import Any, NamedTuple
 import numpy as np
 import yaml
 
-from gwm.labels.label_files.entries import LabelError, damaged_at, shown
+from gwm.common.limits import MAX_CORNERS
+from gwm.labels.label_files.entries import LabelError, check_num_objects, damaged_at, shown, too_many
 
-YOLO_LINE = re.compile(r"\d+(?:\.0*)?(?:\s+[-+.\deE]+){4,}")
+YOLO_LINE = re.compile(r"\d+(?:\.0*)?(?:\s+[-+.\deE]+){4,}+")
 """Matches a line of a YOLO label file: a class, then a box or the vertices of a polygon."""
 MIN_WORDS = 5
 
@@ -40,14 +41,18 @@ def is_yolo(text: str) -> bool:
 
 def parse_yolo(text: str) -> list[YoloLine]:
     """Parses a label file. Raises LabelError for a line that is no object."""
-    numbered = enumerate(text.splitlines(), 1)
-    return [_parse_line(line.strip(), f"line {number}") for number, line in numbered if line.strip()]
+    lines = [line.strip() for line in text.splitlines()]
+    check_num_objects(len(lines) - lines.count(""))
+    return [_parse_line(line, f"line {number}") for number, line in enumerate(lines, 1) if line]
 
 
 def _parse_line(line: str, title: str) -> YoloLine:
+    words = line.split()
+    if (num_corners := (len(words) - 1) // 2) > MAX_CORNERS:
+        raise LabelError(f"{title} {too_many(num_corners, 'corners', MAX_CORNERS)}")
     if YOLO_LINE.fullmatch(line):
         with suppress(ValueError):  # the pattern also matches words such as 1.2.3
-            numbers = np.array(line.split(), np.float64)
+            numbers = np.array(words, np.float64)
             return YoloLine(title, int(numbers[0]), numbers[1:])
     raise LabelError(f"{title} is not a class with a box or a polygon, as {_flaw_of(line)}")
 

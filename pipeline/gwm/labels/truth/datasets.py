@@ -6,7 +6,8 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
+from itertools import compress
 from pathlib import PurePosixPath
 from typing import Any
 
@@ -14,10 +15,12 @@ import numpy as np
 
 from gwm.common.console import say_once
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
+from gwm.common.limits import MAX_DATA_YAML_BYTES, MAX_JSON_LABELS_BYTES
 from gwm.inputs.kinds import IMAGE_SUFFIXES, SIDE_FILES, suffix_of
 from gwm.io import storage
 from gwm.io.listing import in_order
-from gwm.labels.label_files.entries import errors_of, label_name, text_of
+from gwm.labels.label_files.entries import errors_of, label_name
+from gwm.labels.label_files.reading import START_BYTES, ascii_of, ascii_start, read_text
 from gwm.labels.label_files.yolo import YOLO_LINE, parse_data_yaml, parse_obj_data
 from gwm.labels.truth.classes import ids_by_name
 from gwm.labels.truth.files import COCO, FORMATS, LABELME, VOC, YOLO, read_label_file, read_yolo_file
@@ -28,12 +31,12 @@ from gwm.labels.truth.splits import TO_SCORE, choose_split, split_in_path, split
 DESCRIPTIONS = ("data.yaml", "data.yml", "dataset.yaml", "obj.data")
 CLASS_LISTS = ("classes.txt", "obj.names", "_darknet.labels", "labels/classes.txt")
 MARKS = {
-    COCO: re.compile(r'\A(?=.*?"annotations"\s*:\s*\[)(?=.*?"file_name")', re.DOTALL),
-    LABELME: re.compile(r'"shapes"\s*:\s*\['),
-    VOC: re.compile(r"<annotations?[\s>]"),
-    YOLO: re.compile(rf"\A\s*{YOLO_LINE.pattern}"),
+    COCO: (r'"annotations"\s*:\s*\[', '"file_name"'),
+    LABELME: (r'"shapes"\s*:\s*\[',),
+    VOC: (r"<annotations?[\s>]",),
+    YOLO: (rf"\A\s*{YOLO_LINE.pattern}",),
 }
-"""What tells a label file from other files with its suffix."""
+"""The patterns that together tell a label file from other files with its suffix."""
 SUFFIXES = {COCO: ".json", LABELME: ".json", VOC: ".xml", YOLO: ".txt"}
 CORNER_TOLERANCE = 0.01
 """How far a rotated box's corner may be off, as a share of the box's size."""
@@ -82,13 +85,23 @@ def _tidied(truth: ObjectTruth) -> ObjectTruth:
     for image in truth.images:
         every = [*(images[image.path].objects if image.path in images else ()), *image.objects]
         with_area = [each for each in every if min(each.box[2:]) > 0]
-        objects = [*{repr(each): each for each in with_area}.values()]
+        objects = _without_duplicates(with_area)
         ignored["points, lines or empty boxes"] += len(every) - len(with_area)
         ignored["duplicate objects"] += len(with_area) - len(objects)
         images[image.path] = image._replace(
             objects=objects, fit="stretch" if ROBOFLOW.search(image.path) else image.fit
         )
     return replace(truth, images=[*images.values()], ignored=ignored)
+
+
+def _without_duplicates(objects: Iterable[TrueObject]) -> list[TrueObject]:
+    unique = []
+    by_box = defaultdict[tuple[float, ...], list[TrueObject]](list)
+    for each in objects:
+        if each not in by_box[each.box]:
+            by_box[each.box].append(each)
+            unique.append(each)
+    return unique
 
 
 class _Reader:
@@ -404,17 +417,29 @@ def _yaml_files_with_classes(folder: str) -> list[str]:
 def _marked(files: Iterable[str], kind: str, *, or_empty: bool = False) -> Iterator[str]:
     """Yields the files that are labels of a format."""
     urls = [url for url in files if suffix_of(url) == SUFFIXES[kind]]
-    for url, text in zip(urls, map(text_of, in_order(storage.read_bytes, urls)), strict=True):
-        if MARKS[kind].search(text.replace(",", ".") if kind == YOLO else text) or (
-            or_empty and not text.strip()
-        ):
-            yield url
+    return compress(urls, in_order(partial(_is_marked, kind=kind, or_empty=or_empty), urls))
+
+
+def _is_marked(url: str, *, kind: str, or_empty: bool) -> bool:
+    text = ascii_start(url)
+    if kind == YOLO:
+        text = text.replace(",", ".")
+    if _has_marks(text, kind) or (or_empty and not text.strip()):
+        return True
+    if SUFFIXES[kind] != ".json" or (size_bytes := storage.size_bytes(url)) <= START_BYTES:
+        return False
+    # The keys of JSON may come in any order. A file past the limit is refused if it is chosen.
+    return size_bytes > MAX_JSON_LABELS_BYTES or _has_marks(ascii_of(storage.read_bytes(url)), kind)
+
+
+def _has_marks(text: str, kind: str) -> bool:
+    return all(re.search(pattern, text) for pattern in MARKS[kind])
 
 
 def _description(file: str) -> dict[str, Any]:
     """Reads YOLO's data.yaml, or Darknet's obj.data. Raises UnitError if it is damaged."""
-    text = text_of(storage.read_bytes(file))
     with errors_of(file, "YOLO"):
+        text = read_text(file, MAX_DATA_YAML_BYTES)
         return parse_obj_data(text) if suffix_of(file) == ".data" else parse_data_yaml(text)
 
 
@@ -430,7 +455,8 @@ def _first_of(folder: str, names: Iterable[str]) -> str | None:
 
 
 def _lines(url: str) -> list[str]:
-    return [*filter(None, map(str.strip, text_of(storage.read_bytes(url)).replace("\\", "/").splitlines()))]
+    with errors_of(url, "text"):
+        return [*filter(None, map(str.strip, read_text(url).replace("\\", "/").splitlines()))]
 
 
 def _swapped(url: str, folders: str, other: str) -> str:

@@ -10,10 +10,10 @@ import numpy as np
 from pycocotools import mask as coco
 
 from gwm.common.console import counted, say_once
+from gwm.common.limits import MAX_TEXT_LABELS_BYTES
 from gwm.formats.rle import check_runs, run_lengths
-from gwm.io import storage
-from gwm.labels.label_files.coco import CocoAnnotation, CocoFile, Polygons, Runs
-from gwm.labels.label_files.entries import LabelError, errors_of, label_name, parse_json, text_of
+from gwm.labels.label_files.coco import CocoAnnotation, CocoFile, Polygons, Runs, packed
+from gwm.labels.label_files.entries import LabelError, check_num_objects, errors_of, label_name
 from gwm.labels.label_files.labelme import (
     BACKGROUND_LABEL,
     BOX_SHAPES,
@@ -22,6 +22,7 @@ from gwm.labels.label_files.labelme import (
     LabelMeShape,
     is_labelme,
 )
+from gwm.labels.label_files.reading import read_json, read_text, read_within
 from gwm.labels.label_files.voc import VocFile, parse_voc
 from gwm.labels.label_files.yolo import YoloLine, parse_yolo
 from gwm.labels.truth.classes import ids_by_name
@@ -41,11 +42,10 @@ CORNERS_OF_A_CIRCLE = 32
 
 def read_label_file(url: str) -> ObjectTruth:
     """Reads a JSON or XML file, with the images' paths as it states them. UnitError if it cannot be read."""
-    text = text_of(storage.read_bytes(url))
     with errors_of(url, "COCO, LabelMe or Pascal VOC"):
         if url.lower().endswith(".xml"):
-            return _from_voc(parse_voc(text))
-        content = parse_json(text)
+            return _from_voc(parse_voc(read_within(url, MAX_TEXT_LABELS_BYTES)))
+        content = read_json(url, packed)
         return _from_labelme(LabelMeFile(content)) if is_labelme(content) else _from_coco(CocoFile(content))
 
 
@@ -63,6 +63,7 @@ def _from_coco(file: CocoFile) -> ObjectTruth:
     for image in file.images:
         key = str(image.id)
         objects = by_image.pop(key, [])
+        check_num_objects(len(objects), image.title)
         if key in older:
             continue
         path, fit = file.path_and_fit(image)
@@ -187,9 +188,8 @@ def _from_voc(file: VocFile) -> ObjectTruth:
 
 def read_yolo_file(url: str, names: Mapping[int, str], *, has_keypoints: bool) -> list[TrueObject]:
     """Reads the boxes or polygons of a YOLO label file, as fractions. UnitError if it cannot be read."""
-    text = text_of(storage.read_bytes(url))
     with errors_of(url, "YOLO"):
-        lines = parse_yolo(text)
+        lines = parse_yolo(read_text(url))
         if has_keypoints or _end_in_keypoints(lines):
             lines = [line._replace(values=line.values[:4]) for line in lines]
         return [_yolo_object(line, names.get(line.class_index, line.class_index)) for line in lines]

@@ -39,6 +39,11 @@ class TrueObject(NamedTuple):
     """Whether it is a region in which found objects are neither right nor wrong."""
     category: str = ""
 
+    def as_plain_values(self) -> tuple[Any, ...]:
+        """Returns the fields with polygons as lists, as the digests in outputs have them."""
+        is_polygons = isinstance(self.shape, list)
+        return tuple(self._replace(shape=[[*part] for part in self.shape]) if is_polygons else self)
+
 
 class ImageObjects(NamedTuple):
     """The labelled objects of one image."""

@@ -46,6 +46,12 @@ Label = tuple[str, str]
 """The path of a labelled image, and its URL if the labels bring the image, or else an empty string."""
 
 
+class NamesakeError(GwmError):
+    """A label fits only a picture that is another image of its name."""
+
+    picture: Picture
+
+
 def name_filter(paths: Iterable[str]) -> Callable[[Source], bool]:
     """Returns a quick test of whether an input's name occurs in these labels, to sift millions of inputs."""
     names = {_plain(part) for path in paths for each in _spellings(path) for part in _parts(each)[-2:]}
@@ -185,12 +191,14 @@ class Pairing:
             return None
         picture = found[0]
         if self._is_namesake(path, url, picture, root):
-            raise GwmError(
+            error = NamesakeError(
                 printable(
                     f"{label} fits only {self.title(picture)}, which is another image of that name: if it is the "
                     "same one, give their folders the same name."
                 )
             )
+            error.picture = picture
+            raise error
         self.check_frame(url, picture)
         return picture
 
@@ -258,22 +266,34 @@ class Pairing:
         return bool(is_in_url) and of_picture in below_input and self._is_folder(f"{parent}/{of_picture}")
 
     def pair(self, labels: Sequence[Label], root: str = "") -> list[Picture | None]:
-        """Returns the picture of each label, as `find` does. GwmError also if two labels have the same one."""
-        pictures = [self.find(path, url, root=root) for path, url in labels]
+        """Returns the picture of each label, as `find` does. GwmError also if two labels have the same one.
+
+        A label has no picture if its namesake belongs to another label.
+        """
+        pictures, namesakes = list[Picture | None](), list[NamesakeError]()
+        for path, url in labels:
+            try:
+                pictures.append(self.find(path, url, root=root))
+            except NamesakeError as error:
+                pictures.append(None)
+                namesakes.append(error)
         owners = dict[Picture, str]()
         for (path, _), picture in zip(labels, pictures, strict=True):
             if picture and (first := owners.setdefault(picture, path)) != path:
                 raise GwmError(
                     printable(f"{first} and {path} both fit {self.title(picture)}, which is only one image.")
                 )
+        for namesake in namesakes:
+            if namesake.picture not in owners:
+                raise namesake
         return pictures
 
-    def doubt(self, labels: Sequence[Label], pictures: Sequence[Picture]) -> str:
+    def doubt(self, labels: Sequence[Label], pictures: Sequence[Picture | None]) -> str:
         """Compares some labelled images with their pictures, and returns a warning if they look different."""
         pairs = [
             (url, each)
             for (_, url), each in zip(labels, pictures, strict=True)
-            if url not in ("", self.title(each))
+            if each and url not in ("", self.title(each))
         ]
         for url, picture in (pairs[at] for at in anchor_positions(len(pairs), MOST_COMPARED)):
             if (alike := likeness(url, picture, self._limits)) is not None and alike < SAME_VIEW:

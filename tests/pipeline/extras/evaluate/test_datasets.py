@@ -143,15 +143,41 @@ def test_datumaro_and_supervision_give_the_same_scores(masks: str, tmp_path: Pat
         assert all(each.url for each in read(data).images) == any(data.rglob("*none.png"))
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
-@pytest.mark.parametrize("layout", ["coco", "cvat yolo", "voc"])
-def test_files_as_windows_saves_them(layout: str, encoding: str, tmp_path: Path) -> None:
-    expected = read(write(tmp_path, LAYOUTS[layout]))
+def save_as_windows_does(layout: str, encoding: str, folder: Path, *, is_declared: bool = False) -> None:
     for name, text in LAYOUTS[layout].items():
         if isinstance(text, str):
             saved = text.replace("cam1/", "cam1\\\\" if layout == "coco" else "cam1\\").replace("\n", " \r\n")
-            (tmp_path / name).write_bytes(f"{saved}\r\n".encode(encoding))
+            saved = saved.replace('encoding="utf-8"', f'encoding="{encoding}"') if is_declared else saved
+            (folder / name).write_bytes(f"{saved}\r\n".encode(encoding))
+
+
+@pytest.mark.parametrize(
+    ("layout", "encoding"),
+    [
+        *((layout, "utf-8-sig") for layout in ("coco", "cvat yolo", "voc")),
+        *(("coco", "utf-16"), ("voc", "utf-16"), ("voc", "cp1252")),
+    ],
+)
+def test_files_as_windows_saves_them(layout: str, encoding: str, tmp_path: Path) -> None:
+    expected = read(write(tmp_path, LAYOUTS[layout]))
+    save_as_windows_does(layout, encoding, tmp_path, is_declared=encoding != "utf-8-sig")
     assert read(tmp_path) == expected
+
+
+@pytest.mark.parametrize(
+    ("layout", "encoding"),
+    [
+        ("coco", "cp1252"),
+        ("voc", "cp1252"),
+        *(("cvat yolo", each) for each in ("cp1252", "utf-16", "utf-16-le")),
+    ],
+)
+def test_a_file_in_an_unstated_encoding_is_refused_for_that(
+    layout: str, encoding: str, tmp_path: Path
+) -> None:
+    save_as_windows_does(layout, encoding, write(tmp_path, LAYOUTS[layout]))
+    with pytest.raises(GwmError, match="UTF-8"):
+        read(tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -250,7 +276,6 @@ def test_photographs_that_exif_turns(orientation: int, tmp_path: Path) -> None:
         (["north/images/1"], ["south/images/1"], r"south/images/1.jpg fits only .*north/images/1"),
         (["north/1"], ["south__1"], r"south__1.jpg fits only .*north/1"),
         (["train/1"], ["valid/images/1"], r"valid/images/1.jpg fits only .*train/1"),
-        (["left/1"], ["left/1", "right/1"], r"right/1.jpg fits only .*left/1"),
         (["1"], ["left/1", "right/1"], r"left/1.jpg and right/1.jpg both fit .*1"),
         (["left/1", "right/1"], ["1"], "1.jpg fits both left/1 and right/1"),
         (["a", "cam/a"], ["0a1b2c3d-a"], "fits both a and cam/a"),
@@ -262,6 +287,13 @@ def test_a_wrong_pair_names_both_files(predicted: Any, labelled: Any, sentence: 
     write(tmp_path, {"a.json": coco({f"{name}.jpg": {BOX: "pig"} for name in labelled})})
     with pytest.raises(GwmError, match=sentence):
         scored(f"{tmp_path}/pngs", tmp_path / "a.json")
+
+
+def test_a_label_whose_namesake_has_its_own_label_is_missed(tmp_path: Path) -> None:
+    write(tmp_path, {"pngs/left/1.png": drawn(BOX)})
+    write(tmp_path, {"a.json": coco({f"{name}/1.jpg": {BOX: "pig"} for name in ("right", "left")})})
+    summary = scored(f"{tmp_path}/pngs", tmp_path / "a.json")
+    assert (summary["recall"], summary["precision"], summary["missing_masks"]) == (0.5, 1, 1)
 
 
 def test_masks_of_other_images_with_the_same_names_get_a_warning(masks: str, tmp_path: Path) -> None:

@@ -93,9 +93,9 @@ def test_a_deleted_sequence_leaves_no_score_in_the_newest_mlflow_run(without_ray
 
 
 def test_what_cannot_be_scored_is_one_sentence(without_ray, scenes, tmp_path, monkeypatch):
-    (tmp_path / "masks/s1").mkdir(parents=True)
-    cv2.imwrite(str(tmp_path / "masks/s1/00001.png"), np.zeros((4, 4), np.uint8))
-    with pytest.raises(GwmError, match="holds no mask of s1/00002"):
+    (tmp_path / "masks/other").mkdir(parents=True)
+    cv2.imwrite(str(tmp_path / "masks/other/00001.png"), np.zeros((4, 4), np.uint8))
+    with pytest.raises(GwmError, match="holds no mask of s1/00001"):
         evaluate(scenes(model=None, masks=str(tmp_path / "masks")))
     with monkeypatch.context() as patch:
         patch.setitem(sys.modules, "pydensecrf", None)  # as Python has a module that is not there

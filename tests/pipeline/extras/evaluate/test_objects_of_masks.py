@@ -270,7 +270,7 @@ def test_the_images_of_usual_layouts_are_found(tmp_path: Path) -> None:
     ("old", "new", "sentence"),
     [
         ('"width": 100', '"width": 200', "has 100 x 80 pixels, but 200 x 80 in the ground truth"),
-        ("c.png", "d.png", "holds no mask of d.png"),
+        (".png", "0.png", "holds no mask of a0.png"),
         ('"bbox"', '"box"', "annotation 1 .*lacks 'bbox'"),
         ('"iscrowd": 0', '"iscrowd": 1', "has no objects"),
         (

@@ -62,8 +62,8 @@ def test_given_masks_are_planned_for_the_official_frames_and_only_these_are_need
         ["v", f"{stem}.png"] for stem in "1234"
     ]
     (tmp_path / "masks/v/4.png").unlink()
-    with pytest.raises(GwmError, match="holds no mask of v/4"):
-        plan(data=data, masks=masks)
+    (frames,) = plan(data=data, masks=masks)
+    assert [place is None for place in frames.masks] == [False, False, False, True]
 
 
 def test_a_models_frames_are_marked_by_protocol_and_single_images_come_64_at_a_time(tmp_path):

@@ -66,8 +66,7 @@ def test_a_folder_of_pngs(tmp_path, foreground):
         (tmp_path / f"dog/{number:05d}.png").write_bytes(png(number, foreground))
     check(str(tmp_path), [2, 0])
     for wanted, position in ((sequence(frames=4), 3), (sequence("cat"), 0)):
-        with pytest.raises(GwmError, match=f"holds no mask of {wanted.name}/0000{position}"):
-            find_predictions(str(tmp_path), LIMITS).find(wanted, position)
+        assert find_predictions(str(tmp_path), LIMITS).find(wanted, position) is None
 
 
 def test_a_zip_of_pngs_below_any_folder_whose_names_never_become_paths(tmp_path):
@@ -98,8 +97,7 @@ def test_masks_that_cannot_be_used_are_named(tmp_path):
     with pytest.raises(GwmError, match=r"two masks of dog/00000: a/dog and b/dog.mp4"):
         check(url, [0])
     url = write_shards(tmp_path / "bad", MaskRow(source="dog", frame_index=0, error="not an image"))
-    with pytest.raises(GwmError, match="dog, frame 0, has no mask: not an image"):
-        check(url, [0])
+    assert find_predictions(url, LIMITS).find(sequence(), 0) is None
     (tmp_path / "p/dog").mkdir(parents=True)
     with pytest.raises(GwmError, match="holds no masks"):
         check(str(tmp_path / "p"), [0])
@@ -120,5 +118,5 @@ def test_a_damaged_or_exploding_zip_is_one_sentence(tmp_path, monkeypatch):
     with pytest.raises(GwmError, match="cannot be unpacked"):
         check(str(path), [0])
     monkeypatch.setattr("gwm.extras.evaluate.predictions.MAX_ZIPPED_MASK_BYTES", 1000)
-    with pytest.raises(GwmError, match=r"00000.png is no mask: it unpacks to 1000000 bytes"):
+    with pytest.raises(GwmError, match=r"00000.png unpacks to more than the 1,000 bytes"):
         check(write_zip(path, {"dog/00000.png": bytes(10**6)}), [0])

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from itertools import compress
 from typing import Any
 
 import pyarrow as pa
@@ -18,17 +19,17 @@ from gwm.extras.evaluate.objects.classes import PairedClasses, class_scores, con
 from gwm.extras.evaluate.objects.scores import COUNTS, ComparedImage, object_scores
 from gwm.extras.evaluate.objects.stages import CompareGivenObjects, CompareModelObjects, ImagesToCompare
 from gwm.extras.evaluate.objects.truth import with_images
+from gwm.extras.evaluate.own_examples import example_images, new_objects
 from gwm.extras.evaluate.plan import IMAGES_AT_ONCE, evaluation_job
 from gwm.extras.evaluate.predictions import Paired, Place, Predictions, find_predictions
-from gwm.extras.evaluate.report import extreme_frames
-from gwm.extras.evaluate.seen_examples import seen_examples
+from gwm.extras.evaluate.report import extreme_frames, left_out_and_missing
 from gwm.extras.evaluate.table import write_scores
 from gwm.formats import ownership
 from gwm.formats.confidences import written_min_confidence
 from gwm.formats.record import read_record
 from gwm.io import storage
 from gwm.labels.truth.objects import ObjectTruth
-from gwm.labels.truth.pictures import Picture, image_at
+from gwm.labels.truth.pictures import image_at
 from gwm.media.legend import class_colours
 from gwm.report.draw import draw_samples
 from gwm.report.page import NAME, Block, Report, write_report
@@ -49,22 +50,25 @@ def evaluate_objects(config: EvaluateConfig, truth: ObjectTruth) -> dict[str, An
     predictions = None if config.masks is None else find_predictions(config.masks, config.decode)
     if predictions is None:
         truth = with_images(truth, config)
-        paired = Paired([], [Picture(image_at(image.url)) for image in truth.images], "")
+        paired = Paired([], [], "")
     else:
         truth, paired = _paired(truth, predictions)
-    left, urls = (
-        {unit.first: unit for unit in _planned(truth, paired.places)},
-        [each.url for each in truth.images],
-    )
-    job = evaluation_job(config, map(image_at, urls), of_objects=True)
+    job = evaluation_job(config, (image_at(each.url) for each in truth.images), of_objects=True)
+    truth, are_new = new_objects(truth, example_images(job.config), config.data, paired.pictures)
+    places = [*compress(paired.places, are_new)]
+    num_images = len(truth.images)
+    counts = {"examples_left_out": are_new.count(False)}
+    if predictions is not None:
+        counts["missing_masks"] = predictions.count_missing(places, [each.path for each in truth.images])
+    left = {unit.first: unit for unit in _planned(truth, places)}
     classes = PairedClasses.of(_classes_of_model(job, predictions), truth, config.classes)
     say(f"gwm: scoring {truth.in_words(with_classes=classes.model_has_classes)}")
     if classes.warning:
         say(f"gwm: {classes.warning}")
     stage = CompareGivenObjects(job, predictions) if predictions else CompareModelObjects(for_workers(job))
-    workload, done = Workload.of_images(len(urls)), dict[int, Sequence[ComparedImage]]()
+    workload, done = Workload.of_images(num_images), dict[int, Sequence[ComparedImage]]()
     with open_run(job, SharedOptions.of(config), workload) as run:
-        with run.start(job, workload, unit="images", total=len(urls)) as running:
+        with run.start(job, workload, unit="images", total=num_images) as running:
             link_scored(run.logger, job)
             for first, images in running.executor.run([stage], lambda: [*left.values()]):
                 del left[first]
@@ -82,12 +86,11 @@ def evaluate_objects(config: EvaluateConfig, truth: ObjectTruth) -> dict[str, An
             write_scores(running, pa.Table.from_pylist(rows), scores.means)
             values = {"dataset": truth.dataset, **scores.means, **truth.summary(), "classes": scores.classes}
             values |= {name: sum(row[name] for row in rows) for name in COUNTS}
-            values |= classes.summary(scores)
+            values |= classes.summary(scores) | counts
             values["f1_confidence"], warning = _about_confidences(config, compared)
             if warning:
                 say(f"gwm: {warning}")
-            values |= seen_examples(job.config, paired.pictures)
-            if warnings := [*filter(None, [paired.doubt, classes.warning, warning, values.get("warning")])]:
+            if warnings := [*filter(None, [paired.doubt, classes.warning, warning])]:
                 values["warning"] = " ".join(warnings)
             summary = running.write_summary({"done": len(done)}, **values)
         if config.report.num_samples:
@@ -110,14 +113,16 @@ def _paired(truth: ObjectTruth, predictions: Predictions) -> tuple[ObjectTruth, 
     Labels that come without an image file get the still image that their mask was made from.
     """
     paired = predictions.find_images([(each.path, each.url) for each in truth.images], truth.root)
-    images = [
-        each if each.url or not place.source or frame is not None else each._replace(url=source.url)
-        for each, place, (source, frame) in zip(truth.images, paired.places, paired.pictures, strict=True)
-    ]
+    images = []
+    for image, place, picture in zip(truth.images, paired.places, paired.pictures, strict=True):
+        if not image.url and place and place.source and picture and picture.frame_index is None:
+            images.append(image._replace(url=picture.source.url))
+        else:
+            images.append(image)
     return replace(truth, images=images), paired
 
 
-def _planned(truth: ObjectTruth, places: Sequence[Place]) -> list[ImagesToCompare]:
+def _planned(truth: ObjectTruth, places: Sequence[Place | None]) -> list[ImagesToCompare]:
     parts = (slice(first, first + IMAGES_AT_ONCE) for first in range(0, len(truth.images), IMAGES_AT_ONCE))
     with_masks = truth.has_masks
     return [
@@ -160,9 +165,8 @@ def _write_report(
     executor: Executor,
 ) -> None:
     config, lowest = job.config, summary["f1_confidence"]
-    chosen = extreme_frames(
-        {("", place): row["f1"] for place, row in enumerate(rows)}, config.report.num_samples
-    )
+    f1s = {("", place): row["f1"] for place, row in enumerate(rows) if compared[place].has_prediction}
+    chosen = extreme_frames(f1s, config.report.num_samples)
     legend = class_colours(class_names)
     samples = [compared[place].sample(rows[place]["image"], rows[place]["f1"], legend) for _, place in chosen]
     figures = [
@@ -197,6 +201,7 @@ def _write_report(
             "ground truth": config.data,
             "split": summary["split"],
             **{name.replace("_", " "): f"{summary[name]:,}" for name in ("images", "empty_images", *COUNTS)},
+            **left_out_and_missing(summary),
             **{f"ignored {name}": f"{count:,}" for name, count in summary["ignored"].items()},
             "gwm": summary["version"],
         },

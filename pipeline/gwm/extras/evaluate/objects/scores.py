@@ -13,7 +13,7 @@ from gwm.formats.masks import MaskRow, decode_mask
 from gwm.formats.objects import ObjectList, ObjectRecord
 from gwm.inputs.sandbox import sandboxed
 from gwm.labels.truth.files import checked_runs
-from gwm.labels.truth.objects import ImageObjects, in_pixels, object_runs
+from gwm.labels.truth.objects import ImageObjects, TrueObject, in_pixels, object_runs
 from gwm.media.frames import FrameList
 from gwm.media.images import Size
 from gwm.media.legend import Colour
@@ -31,6 +31,8 @@ from gwm_model.postprocessing.components import separate_objects
 
 COUNTS = ("true_objects", "found_objects", "matched_objects")
 CROWD_COLOUR = (160, 160, 160)
+NO_MASK = {"size": [1, 1], "counts": b"1"}
+"""Stands in for a mask that pycocotools demands, but compares with nothing."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,6 +42,7 @@ class ComparedImage(ImageComparison):
     url: str
     has_confidences: bool
     """Whether the objects have confidences. If not, they are the mask's components, with its quality as their score."""
+    has_prediction: bool = True
 
     def counts(self, score: float) -> bool:
         """Returns whether an object with this score counts for F1: it does if `gwm segment` writes it by default."""
@@ -106,6 +109,22 @@ def compare(truth: ImageObjects, row: MaskRow, limits: DecodeLimits, *, with_mas
     )
 
 
+def all_missed(truth: ImageObjects) -> ComparedImage:
+    """Returns the comparison of an image without a prediction. Nothing overlaps its objects, so none is drawn."""
+    return ComparedImage(
+        url=truth.url or truth.path,
+        size_px=truth.size_px or (1, 1),
+        true=[_true_annotation(each) | {"segmentation": NO_MASK} for each in truth.objects],
+        found=[],
+        has_confidences=False,
+        has_prediction=False,
+    )
+
+
+def _true_annotation(true: TrueObject) -> Annotation:
+    return {"bbox": [*true.box], "iscrowd": int(true.is_crowd), "class": true.category}
+
+
 def _annotations(
     truth: ImageObjects, row: MaskRow, size: Size, with_masks: bool
 ) -> tuple[list[Annotation], list[Annotation]]:
@@ -117,7 +136,7 @@ def _annotations(
     true, found = [], []
     for each in in_pixels(truth, size):
         mask = {"segmentation": object_runs(each, size)} if with_masks else {}
-        true.append({"bbox": [*each.box], "iscrowd": int(each.is_crowd), "class": each.category, **mask})
+        true.append(_true_annotation(each) | mask)
     for record in objects:
         runs = checked_runs(record.rle, size)
         score = mask_score if record.confidence is None else record.confidence

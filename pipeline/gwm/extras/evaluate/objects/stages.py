@@ -8,7 +8,7 @@ from gwm.common.errors import UnitError, as_gwm_error
 from gwm.config import DecodeLimits, EvaluateConfig
 from gwm.engine.job import Job
 from gwm.engine.stage import Stage
-from gwm.extras.evaluate.objects.scores import ComparedImage, compare
+from gwm.extras.evaluate.objects.scores import ComparedImage, all_missed, compare
 from gwm.extras.evaluate.predictions import Place, Predictions, read_predictions, shard_rows
 from gwm.extras.evaluate.score_sequence import ScoreSequence
 from gwm.formats.masks import MaskRow, encode_mask, instance_columns, mask_columns
@@ -34,8 +34,8 @@ class ImagesToCompare:
     images: Sequence[ImageObjects]
     with_masks: bool
     """Whether the true masks are needed too."""
-    masks: Sequence[Place] = ()
-    """The locations of the masks to score. It is empty if a model predicts them."""
+    masks: Sequence[Place | None] = ()
+    """The locations of the masks to score, with None for a missing one. It is empty if a model predicts them."""
 
 
 class CompareObjects(Stage[ImagesToCompare, tuple[int, list[ComparedImage]]]):
@@ -51,11 +51,17 @@ class CompareObjects(Stage[ImagesToCompare, tuple[int, list[ComparedImage]]]):
 
     def work(self, unit: ImagesToCompare) -> Iterator[tuple[int, list[ComparedImage]]]:
         """Yields the position of the unit's first image, and the true and the found objects of each image."""
-        pairs = zip(unit.images, self._rows(unit), strict=True)
-        compared = [compare(*pair, self._config.decode, with_masks=unit.with_masks) for pair in pairs]
+        rows = self._rows(unit)
+        compared = []
+        for number, image in enumerate(unit.images):
+            if unit.masks and unit.masks[number] is None:
+                compared.append(all_missed(image))
+            else:
+                compared.append(compare(image, next(rows), self._config.decode, with_masks=unit.with_masks))
         yield unit.first, compared
 
     def _rows(self, unit: ImagesToCompare) -> Iterator[MaskRow]:
+        """Yields the prediction of each image that has one."""
         raise NotImplementedError
 
 
@@ -69,11 +75,12 @@ class CompareGivenObjects(CompareObjects):
         self._columns = ["quality", *columns_to_read(output)]
 
     def _rows(self, unit: ImagesToCompare) -> Iterator[MaskRow]:
+        places = filter(None, unit.masks)
         if self._kind == "shards":
-            for row in shard_rows(unit.masks, self._config.decode, self._columns):
+            for row in shard_rows(places, self._config.decode, self._columns):
                 yield MaskRow(**{field_name(column): value for column, value in row.items()})
             return
-        for mask in read_predictions(self._url, self._kind, unit.masks, self._config.decode):
+        for mask in read_predictions(self._url, self._kind, places, self._config.decode):
             height_px, width_px = mask.shape
             yield MaskRow(source="", height_px=height_px, width_px=width_px, mask_rle=encode_mask(mask > 0))
 
