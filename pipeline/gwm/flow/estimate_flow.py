@@ -4,6 +4,7 @@ import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from itertools import compress
 from pathlib import Path
 from typing import cast, get_args
 
@@ -20,6 +21,7 @@ from gwm.config import EstimateFlowConfig, PrepareConfig
 from gwm.engine.device_faults import is_fault_of_device
 from gwm.engine.job import Job
 from gwm.engine.stage import Stage
+from gwm.flow.fit import likely_mistake
 from gwm.flow.flow_files import FlowFiles, FlowPx
 from gwm.formats import ownership
 from gwm.formats.flow_record import encode_flow, resize_flow
@@ -184,6 +186,8 @@ class EstimateFlow(Stage[Clip, Clip]):
         for gap in gaps:
             flow_px = torch.as_tensor(flow_by_gap.pop(gap)).cpu().numpy()
             vectors[gap] = stored_flow(flow_px, exists[gap], height_px, width_px)
+            if self._own_network_sha256 is not None:
+                self._check_own_flow(clip, frames, gap, flow_px, exists[gap])
         return ClipFlow(
             height_px=height_px,
             width_px=width_px,
@@ -192,6 +196,18 @@ class EstimateFlow(Stage[Clip, Clip]):
             weights_sha256=self._source.weights_sha256 or "",
             precision=self._source.precision,
         )
+
+    def _check_own_flow(
+        self, clip: Clip, frames: Frames, gap: int, flow_px: FlowPx, exists: npt.NDArray[np.bool_]
+    ) -> None:
+        """Raises UnitError if the flow [N, 2, H, W] of a user's network does not fit a clip's frames."""
+        flows = dict(compress(zip(clip.own_places, flow_px, strict=True), exists))
+        mistake = likely_mistake(frames, flows, gap, (clip.height_px, clip.width_px))
+        if mistake is not None:
+            raise UnitError(
+                f"the flow fields of {self._config.estimate_flow.estimator} do not fit their frames: probably "
+                f"{mistake}. Correct the network, and use a new output"
+            )
 
 
 def _estimate_together(

@@ -45,8 +45,9 @@ HARMFUL = 1.3
 """Flow invents motion if it multiplies two frames' difference by this factor."""
 FAR_BETTER = 0.2
 """Flow that explains nothing is wrong if DIS leaves at most this share of its error."""
-LEAST_MISSED_PX = 1.0
-"""Flow misses the motion of a whole frame if it is so far from that of DIS on average."""
+LEAST_MISSED_PX = 0.5
+"""Flow misses the motion of a whole frame if it is so far from that of DIS on average. Unchanged pixels count as no
+distance, because DIS spreads the motion of a small object over a plain background."""
 LEAST_FACTOR = 1.4
 """Vectors that are too long or too short by less than this factor may be an estimator's inaccuracy."""
 LEAST_CROP = 0.02
@@ -93,7 +94,7 @@ class _Pair:
 
 
 class _Sample(NamedTuple):
-    """A tested pair of frames, with the index of its first, the flow of its file and of DIS, and the file's error."""
+    """A tested pair of frames, with the index of its first, the tested flow and that of DIS, and the former's error."""
 
     place: int
     pair: _Pair
@@ -103,11 +104,11 @@ class _Sample(NamedTuple):
 
 
 def likely_mistake(frames: Frames, flows: Mapping[int, Values], gap: int, source_size: Size) -> str | None:
-    """Returns a phrase on what is probably wrong with a clip's flow files, or None if nothing speaks against them.
+    """Returns a phrase on what is probably wrong with a clip's flow fields, or None if nothing speaks against them.
 
     Args:
         frames: the clip's frames [T, 3, H, W].
-        flows: the files' flow [2, h, w], by the index of the frame at which it starts. Its target must be in `frames`.
+        flows: each field [2, h, w], by the index of the frame at which it starts. Its target must be in `frames`.
         gap: how many frames later the flow ends.
         source_size: the size of the frames in their video.
     """
@@ -155,12 +156,12 @@ def _judge(
 
 
 def _is_unrelated(sample: _Sample) -> bool:
-    """Whether a file has nothing to do with a motion that DIS explains. Any estimator may miss small objects."""
+    """Whether a flow has nothing to do with a motion that DIS explains. Any estimator may miss small objects."""
     dis_share = sample.pair.error(sample.estimated) / sample.error
     if not sample.flow.any():
         return dis_share <= MUCH_BETTER
     unexplained = sample.error / sample.pair.error_at_rest
-    distance_px = np.linalg.norm(sample.flow - sample.estimated, axis=2).mean()
+    distance_px = np.mean(np.linalg.norm(sample.flow - sample.estimated, axis=2) * sample.pair.has_changed)
     misses_whole_frame = unexplained >= UNEXPLAINED and distance_px >= LEAST_MISSED_PX
     return dis_share <= FAR_BETTER and bool(misses_whole_frame or unexplained >= HARMFUL)
 

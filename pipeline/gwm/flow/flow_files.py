@@ -14,7 +14,6 @@ import cv2
 import numpy as np
 import numpy.typing as npt
 
-from gwm.common.console import printable
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits, EstimateFlowConfig
 from gwm.flow.fit import likely_mistake
@@ -43,9 +42,6 @@ SUFFIXES = (".flo", ".png")
 MOST_UNKNOWN = 0.2
 """The largest share of a file's pixels that may lack flow, as occluded ones often do."""
 NAMING = "a flow file has the name of the frame at which its flow starts, and a video's frames count from 0"
-MOST_MISFITS_NAMED = 20
-"""A worker names so many folders whose files do not fit, and then tests no more."""
-MORE_MISFITS = "gwm: the flow files of further videos do not fit their frames either, and are not named."
 
 
 def encode_flo(flow: FlowPx) -> bytes:
@@ -141,8 +137,6 @@ class FlowFiles:
     def __init__(self, config: EstimateFlowConfig, limits: DecodeLimits) -> None:
         self._config = config
         self._limits = limits
-        self._misfits: set[str] = set()
-        """The folders of the videos whose files were found not to fit."""
         for folder in flow_folders(config).values():
             if not storage.is_folder(folder):
                 raise GwmError(f"estimate_flow.files: there is no folder {folder}.")
@@ -162,13 +156,13 @@ class FlowFiles:
     def __call__(self, clip: Clip, exists: HasFlow) -> dict[int, FlowPx]:
         """Returns the flow [N, 2, h, w] of a clip's frames for each gap, at the files' size; 0 where not `exists`.
 
-        It adds a warning to the clip's notes if the files do not fit its frames. Raises UnitError if a file is missing,
-        broken, not of the others' size, or sparse.
+        Raises UnitError if a file is missing, broken, not of the others' size or sparse, or if the files do not fit
+        their frames.
         """
         folders = flow_folders(self._config, clip.source)
         flows = {gap: self._read_gap(clip, folders[gap], wanted) for gap, wanted in exists.items()}
         for gap, by_place in flows.items():
-            self._note_misfit(clip, gap, by_place, folders[gap])
+            self._check_fit(clip, gap, by_place, folders[gap])
         return {gap: _stacked(clip, flows.pop(gap)) for gap in exists}
 
     def _read_gap(self, clip: Clip, folder: str, wanted: npt.NDArray[np.bool_]) -> dict[int, FlowPx]:
@@ -183,22 +177,16 @@ class FlowFiles:
             raise UnitError(f"{folder} has flow files of different sizes")
         return flows
 
-    def _note_misfit(self, clip: Clip, gap: int, flows: Mapping[int, FlowPx], folder: str) -> None:
-        """Warns, once for a video's folder, if flows by the indices of their frames do not fit the clip's frames."""
-        if clip.frames is None or folder in self._misfits or len(self._misfits) > MOST_MISFITS_NAMED:
+    def _check_fit(self, clip: Clip, gap: int, flows: Mapping[int, FlowPx], folder: str) -> None:
+        """Raises UnitError if a folder's flows, by the indices of their frames, do not fit the clip's frames."""
+        if clip.frames is None:
             return
         if self._exported.has_video(clip.source):
             stems = _stems_of(clip)
             flows = {place: flow for place, flow in flows.items() if _has_target_by_name(stems, place, gap)}
         mistake = likely_mistake(clip.frames, flows, gap, (clip.source_height_px, clip.source_width_px))
-        if mistake is None:
-            return
-        self._misfits.add(folder)
-        note = (
-            f"gwm: the flow files in {printable(folder)} do not fit their frames. Probably {mistake}. They are used "
-            "as they are, until you correct them and run the command again."
-        )
-        clip.notes = [*clip.notes, note if len(self._misfits) <= MOST_MISFITS_NAMED else MORE_MISFITS]
+        if mistake is not None:
+            raise UnitError(f"the flow files in {folder} do not fit their frames: probably {mistake}")
 
 
 def _stacked(clip: Clip, flows: Mapping[int, FlowPx]) -> FlowPx:

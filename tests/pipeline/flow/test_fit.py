@@ -1,4 +1,4 @@
-"""Flow files that do not fit their frames are noticed, with their mistake, and right ones are not."""
+"""Flow that does not fit its frames is noticed, with its mistake, and right flow is not."""
 
 import cv2
 import numpy as np
@@ -9,6 +9,7 @@ from gwm.flow.fit import likely_mistake
 from gwm.formats.flow_record import resize_flow
 from gwm.media.video import Frames
 from gwm_model.flow.estimator import load_flow_estimator
+from tests.helpers.stages import moving_texture
 
 SIZE = 96, 160
 CORNERS = [(10, 20), (16, 22), (18, 28), (26, 29), (29, 24), (37, 27), (39, 33), (47, 34)]
@@ -66,6 +67,18 @@ def test_shifted_numbers_are_named(gap, shift, said):
     frames, flows = scene(gap)
     shifted = {number + shift: flow for number, flow in flows.items() if number + shift in flows}
     assert said in (likely_mistake(frames, shifted, gap, SIZE) or "")
+
+
+def test_flow_that_misses_a_small_object_on_a_plain_background_fits():
+    frames = np.full((2, 3, *SIZE), 200, np.uint8)
+    frames[0, :, 40:50, 70:80] = frames[1, :, 40:50, 75:85] = 30
+    assert likely_mistake(frames, {0: np.full((2, *SIZE), -0.01, np.float32)}, 1, SIZE) is None
+
+
+def test_flow_that_misses_the_motion_of_the_whole_frame_does_not_fit():
+    frames = moving_texture(2, *SIZE).transpose(0, 3, 1, 2)
+    noise = np.random.default_rng(0).normal(0, 0.01, (2, *SIZE)).astype(np.float32)
+    assert "other frames" in (likely_mistake(frames, {0: noise}, 1, SIZE) or "")
 
 
 def test_estimated_flow_of_real_frames_fits_until_it_is_reversed(test_data):

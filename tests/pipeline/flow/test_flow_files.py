@@ -75,13 +75,14 @@ def test_what_is_no_flow_file_is_said(tmp_path, name, content):
 
 
 def write_flows(root: Path, video: str, num_frames: int, gaps: tuple[int, ...], suffix: str) -> dict:
-    """Flow of every frame that has a target, in the folders of the published code."""
+    """The flow of `moving_texture` with some noise, in the folders of the published code."""
     flows = {}
     for gap in gaps:
         folder = root / f"Flows_gap{gap}" / video
         folder.mkdir(parents=True)
         for frame in range(max(0, -gap), min(num_frames, num_frames - gap)):
-            flows[frame, gap] = on_the_grid(100 * frame + gap + 50, 48, 64)
+            noise = np.random.default_rng([frame, abs(gap)]).integers(-8, 9, (2, 48, 64)) / 64
+            flows[frame, gap] = (np.reshape([-2 * gap, -gap], (2, 1, 1)) + noise).astype(np.float32)
             encode = encode_flo if suffix == ".flo" else encode_kitti
             (folder / f"{frame:05d}{suffix}").write_bytes(encode(flows[frame, gap]))
     return flows
@@ -174,15 +175,20 @@ def test_a_rerun_reads_the_clips_of_changed_files_again(
     write_steady_flow(tmp_path, range(8), -2)
     write_steady_flow(tmp_path, range(8, 20), 2)
     *counts, said = run()
-    assert (counts, said.count("do not fit their frames. Probably their horizontal direction")) == ([2, 1], 1)
-    assert run()[:2] == (0, 1)
+    assert (counts, said.count("do not fit their frames: probably their horizontal direction")) == ([1, 2], 1)
+    assert run()[:2] == (0, 2)
+    assert len(stages.table(config)) == 8
 
     write_steady_flow(tmp_path, range(23), -2)  # the first clip's are only touched
     assert describe(config)["inputs"]["left"] == 1
     *counts, said = run()
-    assert (counts, "have changed" in said, "do not fit" in said) == ([2, 0], True, False)
+    assert (counts, "do not fit" in said) == ([2, 0], False)
+
+    write_steady_flow(tmp_path, range(8, 23), -2.25)
+    *counts, said = run()
+    assert (counts, "have changed" in said) == ([2, 0], True)
     table = stages.table(config)
-    assert {flow[0] for flow in table["flow_p1"].to_pylist()[:-1]} == {-2 * 64}
+    assert [flow[0] / 64 for flow in table["flow_p1"].to_pylist()[:-1]] == [-2] * 8 + [-2.25] * 15
 
     (stamp,) = Path(config.output).glob("ledger/checked-flow-files/*")
     assert OURS.fullmatch(str(stamp.relative_to(config.output)))
@@ -241,6 +247,8 @@ def test_an_output_of_an_earlier_version_stays_until_its_files_change(tmp_path, 
         return json.loads(capfd.readouterr().out.splitlines()[-1])["units"]["done"]
 
     assert num_done() == 0
-    Path("files/walk/00000.flo").write_bytes(encode_flo(np.full((2, 16, 24), 0.5, np.float32)))
+    Path("files/walk/00000.flo").write_bytes(encode_flo(read_flow_file("files/walk/00000.flo") * 1.125))
     assert num_done() == 1
-    assert (FrameReader(open_flow_dataset("flow")).read(0).flow == 7.5).all()  # at 15 times the size
+    assert (
+        FrameReader(open_flow_dataset("flow")).read(0).flow[0, 0] == 1.125 * 15
+    ).all()  # at 15 times the size

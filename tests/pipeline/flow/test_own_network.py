@@ -1,5 +1,6 @@
 """`estimate_flow.estimator=package.module:name` computes flow with a network of the user's own."""
 
+import re
 import shutil
 import sys
 import time
@@ -8,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pyarrow.parquet as pq
 import pytest
 import torch
 
@@ -26,7 +28,7 @@ import torch
 class Constant(torch.nn.Module):
     def __init__(self, weights):
         super().__init__()
-        self.shift = torch.nn.Parameter(torch.tensor([1.0, -2.0]) if weights == "pretrained" else torch.load(weights))
+        self.shift = torch.nn.Parameter(torch.tensor([-2.0, -1.0]) if weights == "pretrained" else torch.load(weights))
 
     def forward(self, first, second):
         assert not self.training and first.max() <= 1
@@ -58,7 +60,7 @@ def write_module(tmp_path: Path, make_video: Any, monkeypatch: pytest.MonkeyPatc
 
 
 def prepare(estimator: str = "mine:make", **options: str) -> dict[str, Any]:
-    flow = {"estimator": estimator, **options}
+    flow = {"estimator": estimator, "gaps": [1], **options}
     return gwm.prepare("videos", "flow", estimate_flow=flow, decode={"short_side_px": None})
 
 
@@ -71,12 +73,28 @@ def all_flow(output: str | Path) -> Any:
 class TestInOneProcess:
     def test_the_networks_flow_is_stored(self, write_module: WriteModule) -> None:
         assert prepare()["rows"] == 4
-        assert (all_flow("flow")[:3, 0] == np.reshape([1, -2], (2, 1, 1))).all()
+        assert (all_flow("flow")[:3, 0] == np.reshape([-2, -1], (2, 1, 1))).all()
+
+    @pytest.mark.parametrize(
+        ("flow", "mistake"),
+        [("flow / 20", "scale is wrong"), ("-flow", "opposite direction"), ("flow * 0", "empty")],
+    )
+    @pytest.mark.parametrize("budget", [[], ["max_frames=1"]], ids=["all frames", "one frame"])
+    def test_flow_that_does_not_fit_goes_to_quarantine(
+        self, flow: str, mistake: str, budget: list[str], write_module: WriteModule
+    ) -> None:
+        write_module("return flow", f"return {flow}")
+        options = ["estimate_flow.estimator=mine:make", "estimate_flow.gaps=[1]", "decode.short_side_px=null"]
+        assert main(["prepare", "videos", "flow", *options, *budget]) != 0
+        (failure,) = Path("flow").glob("quarantine/*")
+        assert re.search(f"mine:make do not fit their frames: probably .*{mistake}", failure.read_text())
+        shards = map(pq.read_table, Path("flow").glob("shards/*"))  # the last frame has no flow to misfit
+        assert not any(any(shard["has_flow_p1"].to_pylist()) for shard in shards)
 
     def test_a_rerun_notices_other_weights_and_other_code_but_no_comment(
         self, write_module: WriteModule
     ) -> None:
-        torch.save(torch.tensor([3.0, 4.0]), "shift.pt")
+        torch.save(torch.tensor([-2.0, -1.25]), "shift.pt")
         prepare(weights="shift.pt")
         write_module("return flow", "return flow  # in pixels")
         assert prepare(weights="shift.pt")["units"]["skipped"] == 1
@@ -85,7 +103,7 @@ class TestInOneProcess:
         with pytest.raises(gwm.GwmError, match="was made with another flow network, or with other weights"):
             prepare(weights="shift.pt")
         write_module()
-        torch.save(torch.tensor([3.0, 5.0]), "shift.pt")
+        torch.save(torch.tensor([-2.0, -0.75]), "shift.pt")
         with pytest.raises(gwm.GwmError, match="was made with another flow network, or with other weights"):
             prepare(weights="shift.pt")
 
@@ -115,7 +133,7 @@ class TestInOneProcess:
             ),
             ("return flow", "return [flow]", "but has returned a list."),
             ("return flow", "return 1 / 0", "failed on frames of shape [6, 3, 48, 64]: ZeroDivisionError"),
-            ("torch.tensor([1.0, -2.0])", "torch.rand(2)", "must return the same network every time"),
+            ("torch.tensor([-2.0, -1.0])", "torch.rand(2)", "must return the same network every time"),
         ],
     )
     def test_a_faulty_network_gets_one_sentence_and_no_video_is_blamed(
