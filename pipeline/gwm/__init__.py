@@ -21,9 +21,9 @@ if TYPE_CHECKING:
     from gwm.common.errors import GwmError
     from gwm.extras.serve.add_masks import AddMasks
     from gwm.extras.serve.finder import Finder, Found, load
-    from gwm.formats.flow_reader import FrameReader, open_flow_dataset
+    from gwm.formats.flow_reader import FrameReader
     from gwm.library.commands import evaluate, events, prepare, segment, tracks, train
-    from gwm.library.flow import read_flow
+    from gwm.library.flow import open_flow_dataset, read_flow
     from gwm.library.masks import read_masks
     from gwm_model import (
         FlowModule,
@@ -67,7 +67,7 @@ _MODULES = {
     "FrameReader": "gwm.formats.flow_reader",
     "GwmError": "gwm.common.errors",
     "load": "gwm.extras.serve.finder",
-    "open_flow_dataset": "gwm.formats.flow_reader",
+    "open_flow_dataset": "gwm.library.flow",
     "read_flow": "gwm.library.flow",
     "read_masks": "gwm.library.masks",
     **dict.fromkeys(("evaluate", "events", "prepare", "segment", "tracks", "train"), "gwm.library.commands"),

@@ -373,6 +373,8 @@ class TrainConfig:
     flow: str
     """A flow dataset written by gwm prepare; or several, as a list [a,b], a pattern, or the folder that holds them."""
     output: str
+    allow_unfinished: bool = False
+    """Use what exists of flow whose job was interrupted or lacks a part. The summary records that."""
     device: Device = "auto"
     """Where the segmenter is trained: auto uses GPUs if there are any; cpu or cuda forces the choice."""
     initial_model: str | None = None
@@ -548,6 +550,8 @@ class SegmentConfig:
     """The categories of `examples` to find, by name; by default all. Objects of the others are negative examples."""
     flow: str | None = None
     """With refine.use_flow: a flow dataset of the same videos."""
+    allow_unfinished: bool = False
+    """Use what exists of `flow` whose job was interrupted or lacks a part. The summary records that."""
     device: Device = "auto"
     """Where the model runs: auto uses GPUs if there are any; cpu or cuda forces the choice."""
     merge: MergeConfig = MergeConfig()
@@ -694,6 +698,8 @@ class EvaluateConfig:
     flow: str | None = None
     """With model: the flow dataset whose stored frames are segmented, or with refine.use_flow, only its flow."""
     output: str
+    allow_unfinished: bool = False
+    """Use what exists of masks or flow whose job was interrupted or lacks a part. The summary records that."""
     device: Device = "auto"
     """With model: where it runs; auto uses GPUs if there are any; cpu or cuda forces the choice."""
     protocol: str = "label_free"
@@ -741,6 +747,8 @@ class ExportConfig:
     output: str
     """A file for coco, youtube_vis, label_studio, cvat, prompts, torch_export, onnx and onnx_network, and a .csv or
     .parquet file for counts, videos, events, tracks and objects; a folder or bucket prefix for the others."""
+    allow_unfinished: bool = False
+    """Use what exists of masks or flow whose job was interrupted or lacks a part. The summary records that."""
     min_quality: float = 0.0
     """Masks of a lower quality, which is their sharpness from 0 to 1, are left out."""
     min_object_score: float | None = None

@@ -143,7 +143,7 @@ READING = (
 )
 COLUMNS = "decode.tar_field decode.url_column decode.clip_column"
 OF_JOBS: Table = {
-    f"model images output placement tracking.uri {READING}": [],
+    f"model images output allow_unfinished placement tracking.uri {READING}": [],
     "tracking.experiment tracking.system_metrics": [TRACKING],
 }
 
@@ -204,6 +204,7 @@ NEEDS: Mapping[str, Table] = {
     "export": {
         "format masks flow model output zones metres_per_px": [],
         f"images {READING} {COLUMNS}": [NO_MODEL],
+        "allow_unfinished": [NO_MODEL],
         "min_quality": [MASKS],
         "min_object_score": [MASKS, NO_EVENTS],
         "min_confidence": [MASKS, HEAD_ON_FRAMES],

@@ -28,10 +28,12 @@ def run_command(
     # These load the codecs, which help and usage errors do not wait for.
     from gwm.cli.effects import warn_of_idle_options
     from gwm.cli.unfinished import wait_for_earlier_jobs
-    from gwm.engine.marking import marked
+    from gwm.engine.marking import mark_of, marked
 
     with marked(name, config):  # already while it waits, and while its libraries are imported
-        wait_for_earlier_jobs(name, config)
+        unfinished = wait_for_earlier_jobs(name, config)
+        if unfinished and (mark := mark_of(config.output)):
+            mark.record_unfinished(unfinished)
         summary = load(name)(config)
     warn_of_idle_options(config, words, summary)
-    return summary
+    return {**summary, "unfinished_inputs": unfinished} if unfinished else summary

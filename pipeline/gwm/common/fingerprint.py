@@ -25,6 +25,7 @@ NOT_PART_OF_A_RESULT = (
     "frames",
     "part",
     "prune",
+    "allow_unfinished",
     "retry_quarantined",
     "max_failed_share",
     "write_files",

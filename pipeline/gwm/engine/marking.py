@@ -4,7 +4,7 @@
 """
 
 import uuid
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import replace
@@ -119,6 +119,15 @@ class JobMark:
                 )
         return listed
 
+    def record_unfinished(self, urls: list[str]) -> None:
+        """Records the unfinished outputs that the job takes."""
+        self._write(unfinished_inputs=urls)
+
+    @property
+    def unfinished_inputs(self) -> Sequence[str]:
+        """The unfinished outputs that the job has taken."""
+        return self._job.unfinished_inputs
+
     def follow(self, progress: Callable[[], Mapping[str, Any]]) -> None:
         """Adds what a function returns to the state from now on, and shows the state in the progress file."""
         self._progress, self._shows_progress, self.has_finished_work = progress, True, False
@@ -203,7 +212,9 @@ class JobMark:
 
     def _is_alone(self) -> bool:
         """Whether no other job has written into the output, so that nothing there could be taken for finished."""
-        return not self._older and {job.run for job in job_states.recorded_states(self.output)} == {self._job.run}
+        return not self._older and {job.run for job in job_states.recorded_states(self.output)} == {
+            self._job.run
+        }
 
     def _withdraw(self) -> None:
         with self._writing:
@@ -254,6 +265,12 @@ def _nearest_folder(output: str) -> str:
 def mark_of(output: str) -> JobMark | None:
     """Returns the mark of the running command that writes this output, if there is one."""
     return next((mark for mark in _marks.get() if mark.output == storage.absolute(output)), None)
+
+
+def unfinished_inputs(output: str) -> dict[str, list[str]]:
+    """Returns the entry of a summary that names the unfinished outputs which the running command has taken, if any."""
+    mark = mark_of(output)
+    return {"unfinished_inputs": [*mark.unfinished_inputs]} if mark and mark.unfinished_inputs else {}
 
 
 @contextmanager

@@ -12,7 +12,7 @@ from gwm.common.console import Field, Progress, Rate, say_once, version
 from gwm.common.local_ray import is_running
 from gwm.engine.gpu_use import GPU_USE
 from gwm.engine.job import Job
-from gwm.engine.marking import marked_for_job
+from gwm.engine.marking import marked_for_job, unfinished_inputs
 from gwm.formats import ownership
 from gwm.formats.job_states import name_for_part
 from gwm.io import storage
@@ -36,6 +36,7 @@ def write_summary(
         "fingerprint": job.fingerprint,
         "output": job.output.url,
         **({"part": job.part} if job.part else {}),
+        **unfinished_inputs(job.output.url),
         "units": units,
         **extra,
         **GPU_USE.summary(),

@@ -20,7 +20,7 @@ from gwm.engine.failures import unwrap
 from gwm.engine.gpu_use import GPU_USE
 from gwm.engine.job import Job
 from gwm.engine.job_run import JobRun
-from gwm.engine.marking import mark_of
+from gwm.engine.marking import mark_of, unfinished_inputs
 from gwm.engine.progress import JobProgress
 from gwm.engine.resolve import Config
 from gwm.engine.resources import network_stage, say_device
@@ -138,6 +138,8 @@ class Run:
         running = JobRun(job=job, logger=logger, progress=progress, executor=executor, is_main=is_main)
         if is_main:
             logger.set_tags({"gwm.engine": running.engine})
+            for name, urls in unfinished_inputs(job.output.url).items():
+                logger.set_tags({f"gwm.{name}": ", ".join(urls)})
         has_gpus = bool(network_stage(job.config)[1].num_gpus)
         with (
             progress,

@@ -82,6 +82,8 @@ class JobState:
     """Whether this part has already been started in its round."""
     follows: Sequence[str] = ()
     """The runs of other jobs that started before it, and so have seen no input that it could not see."""
+    unfinished_inputs: Sequence[str] = ()
+    """The unfinished outputs that it has taken with `allow_unfinished`."""
     progress: Mapping[str, Any] = field(default_factory=dict)
     """Its counts and its rate, with its `host`, its `pid`, and the time at which it `updated` them."""
 
@@ -261,3 +263,8 @@ def missing_parts(jobs: Iterable[JobState]) -> list[JobState]:
         for parts in whole_jobs(begun)
         for part in parts_to_start(parts)
     ]
+
+
+def unfinished_jobs(jobs: Sequence[JobState]) -> list[JobState]:
+    """Returns those of an output's jobs that have not finished, and then stand-ins for the parts that they lack."""
+    return [*(job for job in jobs if job.state != "finished"), *missing_parts(jobs)]

@@ -1,4 +1,4 @@
-"""`gwm.read_flow`: the output of `gwm prepare` as a Ray dataset of decoded frames and their flow."""
+"""Opens the output of `gwm prepare` for programs: as a Ray dataset of decoded frames and their flow, or by frame."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -11,8 +11,8 @@ import pyarrow.parquet as pq
 
 from gwm.cli.unfinished import wait_for_output
 from gwm.common.errors import GwmError
+from gwm.formats import flow_reader
 from gwm.formats.dataset import Dataset
-from gwm.formats.flow_reader import open_flow_dataset
 from gwm.formats.flow_record import decode_flow, flow_column, flow_schema, resize_flow, stored_integers
 from gwm.library.shards import BLOCK_BYTES, chosen_columns, lazy_dataset, tensor_column
 from gwm_model.images import decode_image, resize_image
@@ -24,10 +24,25 @@ Size = tuple[int, int]
 """A height and a width in pixels."""
 
 
+def open_flow_dataset(
+    url: str | Path, *, compact: bool = False, allow_unfinished: bool = False
+) -> flow_reader.FlowDataset:
+    """Opens an output of `gwm prepare` for a `FrameReader`. `compact` saves memory if it has very many shards.
+
+    Raises GwmError if the flow is missing, or if it is unfinished and that is not allowed.
+    """
+    wait_for_output(str(url), allow_unfinished=allow_unfinished)
+    return flow_reader.open_flow_dataset(str(url), compact=compact)
+
+
 def read_flow(
-    flow: str | Path, *, size: Size | None = None, columns: Sequence[str] | None = None
+    flow: str | Path,
+    *,
+    size: Size | None = None,
+    columns: Sequence[str] | None = None,
+    allow_unfinished: bool = False,
 ) -> "ray.data.Dataset":
-    """Returns a lazy dataset with a row for each finished frame of an output of `gwm prepare`.
+    """Returns a lazy dataset with a row for each frame of an output of `gwm prepare`.
 
     The columns are those of the shards, without the context frames. `image` is RGB, uint8 [H, W, 3]. `flow_p1` and the
     flow of each other gap are float32 [2, H, W], in pixels of that image, and zero where `has_flow_p1` is false.
@@ -36,14 +51,14 @@ def read_flow(
         flow: the output's folder or URL.
         size: the height and width to which all images and flow are resized; by default, each keeps its own.
         columns: the columns to read; by default, all.
+        allow_unfinished: whether to read what exists of an output whose job was interrupted or lacks a part.
 
     Raises:
-        GwmError: if there is no flow, or no such column.
+        GwmError: if the flow is missing or unfinished, or has no such column.
     """
     if size is not None and (len(size) != 2 or min(size) < 1):
         raise GwmError(f"size must be a height and a width in pixels, such as (240, 424), not {size}.")
-    wait_for_output(str(flow), "flow")
-    found = open_flow_dataset(str(flow), compact=True)
+    found = open_flow_dataset(flow, compact=True, allow_unfinished=allow_unfinished)
     names = chosen_columns(str(flow), columns, flow_schema(found.gaps, 0, 0, {}).names)
     reader = _FlowShards(output=found.dataset, gaps=found.gaps, columns=names, size=size)
     with found.dataset.open_shard(found.index[0].unit) as first:

@@ -38,8 +38,9 @@ def read_masks(
     arrays: bool = False,
     images: bool | str | Path = False,
     decode: Mapping[str, Any] | None = None,
+    allow_unfinished: bool = False,
 ) -> "ray.data.Dataset":
-    """Returns a lazy dataset with a row for each finished image or frame of an output of `gwm segment`.
+    """Returns a lazy dataset with a row for each image or frame of an output of `gwm segment`.
 
     In a row without a mask, the arrays are empty, and `error` says why. So is the image of an input that has changed
     since, or that cannot be read.
@@ -52,11 +53,12 @@ def read_masks(
         images: whether to add the image or frame as `image`, RGB uint8 [H, W, 3]; or the inputs' path, if they have
             moved. As an export does, this first lists the inputs, to find those that have changed.
         decode: options for reading those images, such as `{"trust_lists": False}`.
+        allow_unfinished: whether to read what exists of an output whose job was interrupted or lacks a part.
 
     Raises:
-        GwmError: if there are no masks, no such column, or none of the images.
+        GwmError: if the masks are missing or unfinished, or if there is no such column, or none of the images.
     """
-    wait_for_output(str(masks), "masks")
+    wait_for_output(str(masks), allow_unfinished=allow_unfinished)
     output = Dataset.read(str(masks), kind="masks")
     shards = output.index()
     if not len(shards):

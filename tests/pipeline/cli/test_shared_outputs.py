@@ -1,7 +1,6 @@
 """An output is finished only if every job that writes it is, and a user can get out of every other state."""
 
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -15,6 +14,7 @@ import pytest
 
 from gwm.cli import status, unfinished
 from gwm.cli.main import main
+from gwm.common.errors import GwmError
 from gwm.engine.progress import UnitTotals
 from gwm.formats.dataset import Dataset
 from gwm.formats.job_states import delete_states, read_states, write_state
@@ -35,7 +35,6 @@ class Project:
 
     folder: Path
     flow: str
-    capsys: Any
 
     def words(self, videos: str, *options: str) -> list[str]:
         return ["prepare", str(self.folder / "videos" / videos), self.flow, *OPTIONS, *options]
@@ -62,13 +61,15 @@ class Project:
     def add_video(self, name: str) -> None:
         shutil.copy(self.folder / "videos/b/6.mp4", self.folder / "videos" / name)
 
-    def warning(self) -> str:
-        """What a new training says of the flow. `gwm status` must agree with it."""
-        self.capsys.readouterr()
-        unfinished.wait_for_earlier_jobs(
-            "train", SimpleNamespace(flow=self.flow, output=f"{self.folder}/new")
-        )
-        said = "".join(re.findall(".*warning.*", self.capsys.readouterr().err))
+    def refusal(self) -> str:
+        """Why a new training refuses the flow, if it does. `gwm status` must agree with it."""
+        said = ""
+        try:
+            unfinished.wait_for_earlier_jobs(
+                "train", SimpleNamespace(flow=self.flow, output=f"{self.folder}/new")
+            )
+        except GwmError as error:
+            said = str(error)
         assert (set(self.states()) == {"finished"}) == (not said)
         return said
 
@@ -77,11 +78,11 @@ class Project:
 
 
 @pytest.fixture
-def project(tmp_path: Path, capsys: Any, monkeypatch: pytest.MonkeyPatch) -> Project:
+def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Project:
     monkeypatch.setattr(unfinished, "SECONDS_BETWEEN_LOOKS", 0.01)
     monkeypatch.setattr(status, "SECONDS_BETWEEN_LOOKS", 0.01)
     shutil.copytree(RELEASED / "videos", tmp_path / "project/videos")
-    return Project(tmp_path / "project", str(tmp_path / "project/flow"), capsys)
+    return Project(tmp_path / "project", str(tmp_path / "project/flow"))
 
 
 @pytest.fixture(params=["disk", pytest.param("s3", marks=pytest.mark.slow)])
@@ -94,10 +95,10 @@ def anywhere(project: Project, request: pytest.FixtureRequest) -> Project:
 def test_a_finished_job_does_not_hide_an_interrupted_one(anywhere: Project) -> None:
     anywhere.interrupt("a")
     assert anywhere.prepare("b") == 0
-    assert f"gwm prepare of {anywhere.folder}/videos/a was interrupted" in anywhere.warning()
+    assert f"gwm prepare of {anywhere.folder}/videos/a was interrupted" in anywhere.refusal()
     assert sorted(anywhere.states()) == ["finished", "interrupted"]
     assert anywhere.prepare("a") == 0
-    assert not anywhere.warning()
+    assert not anywhere.refusal()
     assert len(read_states(anywhere.flow)) == 2
 
 
@@ -110,11 +111,11 @@ def test_a_killed_job_is_hidden_neither_by_its_former_run_nor_by_another_job(
     for name in ("a/8.mp4", "a/9.mp4"):
         anywhere.add_video(name)
     anywhere.kill(how, "a")
-    assert "videos/a was interrupted" in anywhere.warning()
+    assert "videos/a was interrupted" in anywhere.refusal()
     assert anywhere.prepare("b") == 0
-    assert "videos/a was interrupted" in anywhere.warning()
+    assert "videos/a was interrupted" in anywhere.refusal()
     assert anywhere.prepare("a") == 0
-    assert not anywhere.warning()
+    assert not anywhere.refusal()
 
 
 @pytest.mark.slow
@@ -135,17 +136,17 @@ def test_a_live_job_whose_clock_is_behind_is_waited_for_after_another_has_finish
         assert anywhere.prepare("b") == 0
         assert sorted(anywhere.states()) == ["finished", "running"]
         monkeypatch.setattr(unfinished, "read_states", look_and_release)
-        assert not anywhere.warning()
+        assert not anywhere.refusal()
         assert len({entry.source for entry in Dataset(url=anywhere.flow).table()}) == 7
 
 
 def test_a_rerun_in_parts_needs_all_of_them_again(anywhere: Project) -> None:
     for _ in range(2):
         assert anywhere.prepare("a", "part=1/2") == 0
-        assert "with part=2/2 has yet to run" in anywhere.warning()
+        assert "with part=2/2 has yet to run" in anywhere.refusal()
         assert anywhere.states() == ["finished", "not started"]
         assert anywhere.prepare("a", "part=2/2") == 0
-        assert not anywhere.warning()
+        assert not anywhere.refusal()
         anywhere.add_video("a/8.mp4")
 
 
@@ -154,10 +155,10 @@ def test_an_interrupted_part_is_resumed_alone_or_with_all_others(project: Projec
     project.prepare("a", "part=1/3")
     project.interrupt("a", "part=2/3")
     project.prepare("a", "part=3/3")
-    assert "with part=2/3 was interrupted" in project.warning()
+    assert "with part=2/3 was interrupted" in project.refusal()
     for part in reruns:
         assert project.prepare("a", f"part={part}/3") == 0
-    assert not project.warning()
+    assert not project.refusal()
 
 
 @pytest.mark.parametrize(
@@ -176,9 +177,9 @@ def test_a_later_job_that_includes_the_inputs_of_an_interrupted_one_takes_its_pl
 ) -> None:
     project.interrupt(*interrupted.split(" "))
     for job in later:
-        assert "was interrupted" in project.warning()
+        assert "was interrupted" in project.refusal()
         assert project.prepare(*job.split(" ")) == 0
-    assert not project.warning()
+    assert not project.refusal()
 
 
 @pytest.mark.parametrize(("interrupted", "later"), [("", "a"), ("a", "a/[12].mp4"), ("a/*.mp4", "a/1*")])
@@ -187,8 +188,8 @@ def test_a_job_with_fewer_inputs_does_not_but_the_user_can_give_it_up(
 ) -> None:
     project.interrupt(interrupted)
     assert project.prepare(later) == 0
-    Path(project.warning().rpartition("delete ")[2].removesuffix(".")).unlink()
-    assert not project.warning()
+    Path(project.refusal().rpartition("delete ")[2].removesuffix(".")).unlink()
+    assert not project.refusal()
 
 
 @pytest.mark.parametrize("mistake", [["mistyped"], ["a/*.avi"], ["a", "decode.stride=2"]])
@@ -211,9 +212,9 @@ def test_an_interrupted_job_is_resumed_after_its_project_has_moved(project: Proj
     project.folder = project.folder.rename(project.folder.with_name("moved"))
     project.flow = str(project.folder / "flow")
     assert project.prepare("a") == 0
-    assert f"{project.folder}/videos/b was interrupted" in project.warning()
+    assert f"{project.folder}/videos/b was interrupted" in project.refusal()
     assert project.prepare("b") == 0
-    assert not project.warning()
+    assert not project.refusal()
 
 
 @pytest.fixture
@@ -250,10 +251,10 @@ def test_released_outputs_keep_their_state_and_resume(
     project = released(name)
     shards = {shard: shard.stat().st_mtime_ns for shard in Path(project.flow, "shards").iterdir()}
     assert project.prepare("mistyped") == 1
-    assert (not project.warning()) == is_finished
+    assert (not project.refusal()) == is_finished
     for number, job in enumerate(jobs, 1):
         assert project.prepare(*job.split(" ")) == 0
-        assert (not project.warning()) == (number == len(jobs))
+        assert (not project.refusal()) == (number == len(jobs))
     assert len({entry.source for entry in Dataset(url=project.flow).table()}) == num_videos
     assert shards == {shard: shard.stat().st_mtime_ns for shard in shards}
 
@@ -262,7 +263,7 @@ def test_a_look_lists_no_folder_of_results(project: Project, monkeypatch: pytest
     assert project.prepare("b") == 0
     listed, scandir = [], os.scandir
     monkeypatch.setattr(os, "scandir", lambda folder: listed.append(Path(folder).name) or scandir(folder))
-    assert not project.warning()
+    assert not project.refusal()
     assert set(listed) == {"jobs"}
 
 

@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +13,7 @@ from gwm.config import SegmentConfig
 from gwm.engine import liveness
 from gwm.engine.marking import JobMark, mark_of, marked
 from gwm.io import storage
+from tests.helpers.released import restore_latest
 
 FILES = (
     "ant.jpg",
@@ -40,9 +41,9 @@ def _photos(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @contextmanager
-def running(images: str, part: str | None = None, output: str = "masks") -> Iterator[None]:
-    with marked("segment", SegmentConfig(images=images, output=output, model="builtin", part=part)):
-        mark_of(output).begin()
+def running(images: str, part: str | None = None) -> Iterator[None]:
+    with marked("segment", SegmentConfig(images=images, output="masks", model="builtin", part=part)):
+        mark_of("masks").begin()
         yield
 
 
@@ -56,8 +57,8 @@ def interrupt(images: str, part: str | None = None) -> None:
         raise KeyboardInterrupt
 
 
-def states() -> list[str]:
-    return sorted(line["state"] for line in output_status("masks"))
+def states(output: str = "masks") -> list[str]:
+    return sorted(line["state"] for line in output_status(output))
 
 
 @pytest.mark.parametrize(
@@ -84,7 +85,9 @@ def states() -> list[str]:
         ("photos/day/", "./photos/day", True),
     ],
 )
-def test_a_job_takes_over_only_one_whose_inputs_it_covers(interrupted: str, later: str, is_covered: bool) -> None:
+def test_a_job_takes_over_only_one_whose_inputs_it_covers(
+    interrupted: str, later: str, is_covered: bool
+) -> None:
     interrupt(interrupted)
     finish(later)
     assert states() == (["finished"] if is_covered else ["finished", "interrupted"])
@@ -116,6 +119,36 @@ def test_a_job_that_went_on_meanwhile_keeps_all_its_parts() -> None:
         last_part.begin()
         last_part.finish()
     assert states() == ["finished"] * 3
+
+
+@pytest.mark.parametrize(
+    ("name", "before", "jobs"),
+    [
+        ("flow", ["finished"], [("videos", None)]),
+        ("killed-flow", ["interrupted"], [("videos", None)]),
+        ("killed-flow", ["interrupted"], [("videos", "1/2"), ("videos", "2/2")]),
+        ("killed-flow", ["interrupted"], [("videos/*", None)]),
+        ("shared", ["finished", "finished"], [("days/day2", None)]),
+        ("parts", ["finished", "interrupted", "not started"], [("videos", "3/3"), ("videos", "1/3")]),
+        ("parts", ["finished", "interrupted", "not started"], [("videos", None)]),
+    ],
+)
+def test_the_states_of_the_last_release_keep_their_meaning(
+    name: str,
+    before: list[str],
+    jobs: list[tuple[str, str | None]],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("gwm.cli.status.may_be_alive", lambda _: False)
+    restore_latest(tmp_path, ["videos", "days", name])
+    assert states(name) == before
+    for number, (inputs, part) in enumerate(jobs, 1):
+        mark = JobMark("segment" if name == "shared" else "prepare", name, part, inputs)
+        mark.begin()
+        mark.finish()
+        assert (set(states(name)) == {"finished"}) == (number == len(jobs))
+    assert len(states(name)) == max(2 if name == "shared" else 1, int((part or "1")[-1]))
 
 
 def one_after_another(parts: list[str]) -> None:

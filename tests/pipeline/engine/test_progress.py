@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock, patch
+from unittest.mock import Mock
 
 import pytest
 
@@ -80,7 +80,9 @@ def test_a_job_whose_state_stays_the_same_is_silent(output: str, monkeypatch: py
         pass
     (job,) = read_states(output)
     monkeypatch.setattr("gwm.cli.status.WATCHED_S", 0.0)
-    monkeypatch.setattr("gwm.cli.status.time", Mock(time=lambda: job.progress["updated"] + 600, monotonic=lambda: 0))
+    monkeypatch.setattr(
+        "gwm.cli.status.time", Mock(time=lambda: job.progress["updated"] + 600, monotonic=lambda: 0)
+    )
     assert [line["state"] for line in output_status(output)] == ["silent for 600 s"]
 
 
@@ -96,9 +98,7 @@ def test_a_run_that_dies_says_so_in_its_state_and_its_progress_file(output: str)
 def test_a_job_that_cannot_write_its_progress_leaves_none_running(
     output: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(
-        ownership, "write_by_product", Mock(side_effect=OSError("The disk is full."))
-    )
+    monkeypatch.setattr(ownership, "write_by_product", Mock(side_effect=OSError("The disk is full.")))
     before = set(threading.enumerate())
     with pytest.raises(OSError, match="is full"), JobProgress("train", output, unit="steps"):
         pass

@@ -186,9 +186,9 @@ def test_files_of_others_are_no_rows(made: Path, tmp_path: Path) -> None:
     assert len(gwm.read_masks(masks).take_all()) == 13
 
 
-def test_an_unfinished_job_gets_the_commands_warning(capfd: pytest.CaptureFixture[str]) -> None:
-    gwm.read_flow(TESTS / "released/557ec1a1/jobs/killed")
-    assert "is incomplete, because gwm prepare" in capfd.readouterr().err
+def test_an_unfinished_job_is_read_on_request(capfd: pytest.CaptureFixture[str]) -> None:
+    assert gwm.read_flow(TESTS / "released/557ec1a1/jobs/killed", allow_unfinished=True).count()
+    assert "is unfinished, because gwm prepare" in capfd.readouterr().err
 
 
 def test_mistakes_get_a_sentence_at_once(made: Path, rendered_flow: str) -> None:

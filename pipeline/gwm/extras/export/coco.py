@@ -10,14 +10,16 @@ from shutil import copyfileobj
 from tempfile import TemporaryFile
 from typing import IO, Any, NamedTuple
 
-from gwm.common.console import printable, say
+from gwm.common.console import printable, say, without_secrets
 from gwm.common.errors import GwmError
 from gwm.config import ExportConfig
 from gwm.extras.export.objects import converted_images, file_names, find_objects, object_outlines
 from gwm.extras.export.shards import export_classes
 from gwm.extras.export.single_file import open_single_file
+from gwm.formats.job_states import read_states, unfinished_jobs
 from gwm.formats.masks import MaskRow
 from gwm.formats.objects import NO_TRACK, ObjectRecord
+from gwm.io import storage
 
 CATEGORY = {"id": 1, "name": "object", "supercategory": "object"}
 """The keys of a category, in their order. Each class has its own `id` and `name`, and this `supercategory`."""
@@ -121,13 +123,22 @@ def _open_annotation_file(
         TemporaryFile() as annotations,
     ):
         # Some readers insist on these two keys.
-        file.write(b'{"info": {"description": "Masks by gwm"},\n"licenses": [],\n')
+        file.write(f'{{"info": {json.dumps(_info(config))},\n"licenses": [],\n'.encode())
         file.write(f'"categories": {json.dumps(categories)},\n"{media_key}": ['.encode())
         yield _JsonListWriter(file), _JsonListWriter(annotations)
         file.write(b'],\n"annotations": [')
         annotations.seek(0)
         copyfileobj(annotations, file)
         file.write(b"]}\n")
+
+
+def _info(config: ExportConfig) -> dict[str, Any]:
+    """Returns the file's `info`, which says if the masks are unfinished."""
+    masks = storage.absolute(str(config.masks))
+    info: dict[str, Any] = {"description": "Masks by gwm"}
+    if config.allow_unfinished and unfinished_jobs(read_states(masks)):
+        info["unfinished_inputs"] = [without_secrets(masks)]
+    return info
 
 
 def _image_entry(row: MaskRow, name: str) -> dict[str, Any]:
