@@ -1,12 +1,14 @@
-"""Converts decoded video frames to arrays, with correct colours, rotation and transparency."""
+"""Converts decoded video frames to arrays, with correct colours, rotation and transparency, and without interlacing."""
 
 from collections.abc import Callable, Iterable, Sequence
+from fractions import Fraction
 from typing import Any
 
 import av
 import cv2
 import numpy as np
 import numpy.typing as npt
+from av.filter import Graph
 from av.video.format import VideoFormat
 from av.video.frame import VideoFrame
 from av.video.plane import VideoPlane
@@ -24,7 +26,7 @@ CONVERTED_MATRICES = (0, 1, 4, 5, 6, 7, 9)
 """The colour matrices, by their numbers in ITU-T H.273, that FFmpeg's scaler converts. It refuses most others."""
 WIDE_GAMUT_MATRICES = (10, 11, 14, 15)
 """BT.2020 with constant luminance, SMPTE 2085, ICtCp and IPT-C2, for which BT.2020 is the nearest converted one."""
-YCGCO_MATRIX = 8
+UNSPECIFIED_MATRIX, YCGCO_MATRIX = 2, 8
 YCGCO_TO_RGB = np.array([[1, -1, 1, 0], [1, 1, 0, -128], [1, -1, -1, 256]], np.float32)
 """The affine map from full-range Y, Cg and Co of 8 bits, whose chroma is centred on 128, to red, green and blue."""
 FULL_CHROMA = Interpolation.FULL_CHR_H_INT | Interpolation.FULL_CHR_H_INP
@@ -58,6 +60,23 @@ def _matrix_of(frame: VideoFrame) -> Colorspace | None:
     if frame.colorspace in WIDE_GAMUT_MATRICES:
         return Colorspace.BT2020
     return Colorspace.ITU709 if frame.height >= HD_LINES else Colorspace.ITU601
+
+
+def _first_field(frame: VideoFrame) -> VideoFrame:
+    """Returns the earlier field of an interlaced frame, which has half its height.
+
+    Unlike a deinterlacer, this needs no neighbouring frames, so the result is the same wherever decoding began.
+    """
+    graph = Graph()
+    source = graph.add_buffer(
+        width=frame.width, height=frame.height, format=frame.format, time_base=Fraction(1)
+    )
+    graph.link_nodes(source, graph.add("separatefields"), graph.add("buffersink")).configure()
+    graph.vpush(frame)
+    field = graph.vpull()
+    if frame.colorspace == UNSPECIFIED_MATRIX and frame.height >= HD_LINES:
+        field.colorspace = Colorspace.ITU709
+    return field
 
 
 def _from_ycgco(frame: VideoFrame) -> VideoFrame:
@@ -107,11 +126,13 @@ def upright(
 ) -> npt.NDArray[np.uint8]:
     """Converts a frame to an upright array [channels, H, W]: RGB on a plain background, or RGBA.
 
-    It is resized before colour conversion, then rotated by the file's display matrix. `value_range` gives the black and
-    white levels of an `is_deep` frame. Reusing a `reformatter` across frames saves a quarter of the time.
+    It is deinterlaced and resized before colour conversion, then rotated by the file's display matrix. `value_range`
+    gives the black and white levels of an `is_deep` frame. Reusing a `reformatter` saves a quarter of the time.
     """
     has_alpha = any(component.is_alpha for component in frame.format.components)
     turns = quarter_turns(frame)
+    if frame.interlaced_frame and frame.height % 2 == 0:
+        frame = _first_field(frame)
     if value_range and is_deep(frame.format):
         frame = _in_8_bits(frame, *value_range)
     elif frame.colorspace == YCGCO_MATRIX and frame.format.name.startswith("yuv") and not has_alpha:
