@@ -10,6 +10,7 @@ from gwm_model.image_io.tiff.layout import Frame, TiffLayout, read_layout
 from gwm_model.image_io.tiff.opacity import Verdict, judge
 from gwm_model.image_io.tiff.pixels import TiffFrame, TiffFrameReader
 from gwm_model.image_io.tiff.stream import TiffError, TiffStream
+from gwm_model.image_io.tiff.times import Seconds, stated_times_s
 from gwm_model.images import anchor_positions
 
 FRAMES_JUDGED = 5
@@ -48,6 +49,11 @@ class TiffReader:
         note = note.format(samples=samples, channels=samples.replace(SAMPLES, CHANNELS))
         frames = layout.frames if verdict.is_opacity else [_without_opacity(frame) for frame in layout.frames]
         return replace(layout, frames=frames, notes=[*layout.notes, note])
+
+    def times_s(self, num_frames: int) -> Seconds | None:
+        """Returns the times that the file states for the frames of `layout`, from 0 on; None if it states none."""
+        with self._stream.parsing():
+            return stated_times_s(self._tiff, num_frames)
 
     def read(self, frame: Frame) -> TiffFrame:
         """Decodes a frame of `layout`, which another process may have found."""

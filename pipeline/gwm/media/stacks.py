@@ -12,7 +12,7 @@ from gwm.common.errors import UnitError
 from gwm.inputs.files import shown
 from gwm.inputs.image_files import max_pixels_here, tiff_axes_here, value_range_here
 from gwm.inputs.sandbox import allow_more_time
-from gwm.media.ffmpeg.index import FPS, SLOWEST_BYTES_PER_S, VideoIndex, numbered
+from gwm.media.ffmpeg.index import SLOWEST_BYTES_PER_S, VideoIndex, numbered
 from gwm_model.image_io.decoding import UnreadableImageError, tiff_errors, tiff_original
 from gwm_model.image_io.tiff.layout import Frame, TiffLayout
 from gwm_model.image_io.tiff.pixels import TiffFrame
@@ -36,15 +36,18 @@ class Stack:
             return self._reader.layout(tiff_axes_here())
 
     def index(self) -> VideoIndex:
-        """Returns the stack's index as a video, which says where the pages of each frame lie."""
+        """Returns the stack's index as a video, which says where the pages of each frame lie, and its time."""
         layout = self.layout()
         first = self.picture(layout.frames[0])
         height_px, width_px = first.values.shape[:2]
         index = numbered(len(layout.frames), height_px, width_px)
+        with self._errors():
+            times_s = self._reader.times_s(len(layout.frames))
+        if times_s is not None and len(times_s) > 1:
+            usual_s = float(np.median(np.diff(times_s)))
+            index = replace(index.at_rate(1 / usual_s), pts_s=times_s)
         return replace(
             index,
-            pts_s=index.pts_s / FPS,
-            start_s=0.0,
             keyframe_bytes=np.array([frame[0][0].directory for frame in layout.frames], np.int64),
             tiff_frames=layout.frames,
             declared_frames=len(layout.frames) + layout.is_cut_off,
