@@ -181,10 +181,12 @@ class _Reader:
         of_subset = [f"{parent}/{each}" for each in subsets for parent in (".", "images", "..", "../images")]
         paths, best = [each.path for each in truth.images], [""] * len(truth.images)
         bare = [*map(posixpath.basename, paths)]
-        for names in (paths, bare) if len({*bare}) == len({*paths}) else (paths,):
-            for near in ("images", ".", "data", *of_subset, "../images", ".."):
+        near = ("images", ".", "data", *of_subset, "../images", "..")
+        folders = [*filter(storage.is_folder, dict.fromkeys(storage.follow(folder, each) for each in near))]
+        for names in (paths, bare) if bare != paths and len({*bare}) == len({*paths}) else (paths,):
+            for root in folders:
                 if not all(best):
-                    urls = (storage.follow(folder, posixpath.join(near, name)) for name in names)
+                    urls = (storage.follow(root, name) for name in names)
                     found = [url if self._file(url) == url else "" for url in urls]
                     best = min(best, found, key=lambda each: each.count(""))
         images = [
