@@ -47,7 +47,7 @@ PRINTED_BY: Mapping[str, tuple[str, ...]] = {
     "extras/evaluate/plan.py": ("evaluate",),
     "extras/evaluate/predictions.py": ("evaluate",),
     "extras/evaluate/report.py": ("evaluate",),
-    "extras/evaluate/validation_images.py": ("train",),
+    "extras/evaluate/validation_images.py": ("train", "distill"),
     "extras/export/": ("export",),
     "extras/export/changes.py prune": ("prepare", "segment"),  # the sentence names the command
     "extras/recordings/": ("segment",),

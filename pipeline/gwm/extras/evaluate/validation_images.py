@@ -1,17 +1,23 @@
-"""Scores a trained and the built-in model against the true masks or objects in `validation=` of `gwm train`."""
+"""Compares models on the true masks or objects in `validation=`, as `gwm evaluate` would score them.
+
+`gwm train` compares the trained model with the built-in one, and `gwm distill` the detector with its teacher.
+"""
 
 import posixpath
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from functools import partial
 from itertools import count
 from typing import Any, NamedTuple
 
 from gwm.common.console import Progress, say
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
+from gwm.common.torch_setup import set_up_torch
 from gwm.config import DecodeLimits, EvaluateConfig
+from gwm.engine.executor import Executor
 from gwm.engine.resolve import with_original_decoding
+from gwm.engine.stage import Stage
 from gwm.extras.evaluate.layouts import (
     AUTO,
     GroundTruth,
@@ -20,8 +26,8 @@ from gwm.extras.evaluate.layouts import (
     found_layout,
     read_layout,
 )
-from gwm.extras.evaluate.objects.scores import ComparedImage, object_scores
-from gwm.extras.evaluate.objects.stages import compare_models
+from gwm.extras.evaluate.objects.scores import ComparedImage, compare, object_scores
+from gwm.extras.evaluate.objects.stages import AT_ONCE, ImagesToCompare, segmented
 from gwm.extras.evaluate.objects.truth import find_object_truth, with_images
 from gwm.extras.evaluate.plan import FramesToScore, image_files, plan_scores
 from gwm.extras.evaluate.score_model import ModelScorer, ScoredFrame
@@ -34,9 +40,13 @@ from gwm.labels.truth.pictures import image_at
 from gwm.report.page import Sample
 from gwm_model import ObjectFinder, Segmenter
 from gwm_model.images import anchor_positions
+from gwm_model.inference.predictor import Predictor
 
 MAX_IMAGES = 200
-"""The driver scores at most this many images, on its CPUs."""
+"""At most this many images are scored."""
+
+LoadModels = Callable[[str], Mapping[str, Predictor]]
+"""Returns the models to compare, by their roles, on a device."""
 
 
 class Validated(NamedTuple):
@@ -71,11 +81,10 @@ class ValidationImages:
         """Finds the validation images and their ground truth, so that a wrong path is refused before training."""
         config = EvaluateConfig(data=data, output="")
         with as_gwm_error(GwmError, f"validation={data} cannot be used"):
-            truth = find_object_truth(AUTO, data, classes) or read_layout(_layout_of(data), data)
+            truth = find_validation_objects(data, classes) or read_layout(_layout_of(data), data)
             planned = _some_of(plan_scores(config, truth, None)) if isinstance(truth, GroundTruth) else []
             files = [*image_files(planned)]
             if isinstance(truth, ObjectTruth):
-                truth = with_images(evenly_sampled(truth), config)
                 files = [image_at(each.url) for each in truth.images]
                 say(f"gwm: the validation scores {truth.in_words()}")
         with without_log_messages():
@@ -85,23 +94,16 @@ class ValidationImages:
     def score(self, trained: Segmenter) -> Validated:
         """Scores the trained and the built-in model on the validation images, as `gwm evaluate` does."""
         finders = {
-            "builtin": ObjectFinder(segmenter=self.builtin),
-            "trained": ObjectFinder(segmenter=trained),
+            name: ObjectFinder(segmenter=segmenter, tiles=segmenter.default_tiles)
+            for name, segmenter in (("builtin", self.builtin), ("trained", trained))
         }
         if isinstance(self.truth, ObjectTruth):
             total = len(self.truth.images)
-            score = partial(_score_objects, self.truth, finders, self.config.decode)
+            scores, samples = _score_objects(self.truth, finders, self.config.decode)
         else:
             total = sum(len(each.names) for each in self.planned)
-            score = partial(self._score_masks, self.truth, finders)
-        try:
-            with Progress("validation", unit="images", total=total) as progress:
-                scores, samples = score(progress)
-        except (UnitError, GwmError) as error:
-            raise GwmError(
-                f"The model is written, but a validation image cannot be read: {str(error).rstrip('.')}. Correct it, "
-                "or score the model with gwm evaluate, which has the options of decode."
-            ) from error
+            with _naming_unreadable_image(), Progress("validation", unit="images", total=total) as progress:
+                scores, samples = self._score_masks(self.truth, finders, progress)
         return Validated({**scores, "images": total}, sorted(samples, key=lambda each: each.score or 0.0))
 
     def _score_masks(
@@ -121,6 +123,78 @@ class ValidationImages:
         return Validated({**means, "min_object_score": suggested_threshold(likeness)}, samples)
 
 
+class ModelResults(NamedTuple):
+    """What one model has found in some images."""
+
+    images: list[ComparedImage]
+    object_scores: list[float | None]
+    """The `object_score` of each image that shows a true object."""
+
+
+class CompareModels(Stage[ImagesToCompare, tuple[int, dict[str, ModelResults]]]):
+    """The stage that runs each model on some validation images, and pairs its objects with the true ones."""
+
+    has_network = True
+
+    def __init__(self, load_models: LoadModels, limits: DecodeLimits) -> None:
+        self._load_models = load_models
+        self._limits = limits
+
+    def load(self, device: str, num_threads: int) -> None:
+        """Loads the models, so that they find objects of any confidence."""
+        set_up_torch(num_threads, device)
+        self._models = {
+            role: replace(model, min_confidence=0.0) for role, model in self._load_models(device).items()
+        }
+
+    def work(self, unit: ImagesToCompare) -> Iterator[tuple[int, dict[str, ModelResults]]]:
+        """Yields the position of the first image, and the results by role."""
+        with _naming_unreadable_image():
+            results = {role: self._results_of(model, unit) for role, model in self._models.items()}
+        yield unit.first, results
+
+    def _results_of(self, model: Predictor, unit: ImagesToCompare) -> ModelResults:
+        rows = segmented(model, [image.path for image in unit.images], self._limits)
+        pairs = list(zip(unit.images, rows, strict=True))
+        return ModelResults(
+            [compare(image, row, self._limits, with_masks=unit.with_masks) for image, row in pairs],
+            [row.object_score for image, row in pairs if image.objects],
+        )
+
+
+def compare_models(
+    executor: Executor, stage: CompareModels, truth: ObjectTruth, *, with_masks: bool
+) -> dict[str, ModelResults]:
+    """Runs the stage on all images; returns the results by role, in the order of the images."""
+    images = truth.images
+    left = {
+        first: ImagesToCompare(first=first, images=images[first : first + AT_ONCE], with_masks=with_masks)
+        for first in range(0, len(images), AT_ONCE)
+    }
+    done = {}
+    with Progress("validation", unit="images", total=len(images)) as progress:
+        for first, results in executor.run([stage], lambda: list(left.values())):
+            done[first] = results
+            progress.advance(len(left.pop(first).images))
+    joined = {role: ModelResults([], []) for role in done[0]}
+    for first in sorted(done):
+        for role, results in done[first].items():
+            joined[role].images.extend(results.images)
+            joined[role].object_scores.extend(results.object_scores)
+    return joined
+
+
+@contextmanager
+def _naming_unreadable_image() -> Iterator[None]:
+    try:
+        yield
+    except (UnitError, GwmError) as error:
+        raise GwmError(
+            f"The model is written, but a validation image cannot be read: {str(error).rstrip('.')}. Correct it, "
+            "or score the model with gwm evaluate, which has the options of decode."
+        ) from error
+
+
 def _layout_of(data: str) -> str:
     """Returns the name of the layout that `data` has, and fbms59 if both it and segtrackv2 fit.
 
@@ -135,10 +209,19 @@ def _layout_of(data: str) -> str:
         return "fbms59"
 
 
-def evenly_sampled(truth: ObjectTruth) -> ObjectTruth:
-    """Returns the ground truth of up to MAX_IMAGES evenly spaced images."""
-    positions = anchor_positions(len(truth.images), MAX_IMAGES)
-    return replace(truth, images=[truth.images[position] for position in positions])
+def find_validation_objects(
+    data: str, classes: Sequence[str], inputs: str | None = None
+) -> ObjectTruth | None:
+    """Returns the true objects of up to MAX_IMAGES evenly spaced images, or None if `data` has no objects.
+
+    If an image does not lie beside its labels, the images are sought among `inputs`.
+    """
+    truth = find_object_truth(AUTO, data, classes)
+    if truth is None:
+        return None
+    images = [truth.images[position] for position in anchor_positions(len(truth.images), MAX_IMAGES)]
+    among = None if all(image.url for image in images) else inputs
+    return with_images(replace(truth, images=images), EvaluateConfig(data=data, images=among, output=""))
 
 
 def _some_of(planned: Sequence[FramesToScore]) -> list[FramesToScore]:
@@ -163,25 +246,16 @@ def _sample(unit: FramesToScore, number: int, scored: ScoredFrame) -> Sample:
 
 
 def _score_objects(
-    truth: ObjectTruth, finders: Mapping[str, ObjectFinder], limits: DecodeLimits, progress: Progress
+    truth: ObjectTruth, finders: Mapping[str, ObjectFinder], limits: DecodeLimits
 ) -> Validated:
-    compared: dict[str, list[ComparedImage]] = {name: [] for name in finders}
-    likeness = []
-    as_evaluated = {
-        name: replace(finder, min_confidence=0.0, tiles=finder.segmenter.default_tiles)
-        for name, finder in finders.items()
-    }
-    for name, row, image in compare_models(as_evaluated, truth.images, limits, with_masks=truth.has_masks):
-        if truth.images[len(compared[name])].objects:
-            likeness.append(row.object_score)
-        compared[name].append(image)
-        if name == "trained":
-            progress.advance()
-    scored = {name: object_scores(images, with_masks=truth.has_masks) for name, images in compared.items()}
+    stage = CompareModels(lambda _device: finders, limits)
+    results = compare_models(Executor(), stage, truth, with_masks=truth.has_masks)  # on the driver's CPUs
+    likeness = [score for own in results.values() for score in own.object_scores]
+    scored = {name: object_scores(own.images, with_masks=truth.has_masks) for name, own in results.items()}
     means = {name: own.rounded_means for name, own in scored.items()}
     scores: dict[str, Any] = {name: own["ap50"] for name, own in means.items()}
     scores |= {**truth.summary(), "classes": scored["trained"].classes}
-    shown = zip(compared["trained"], truth.short_names(), scored["trained"].images, strict=True)
+    shown = zip(results["trained"].images, truth.short_names(), scored["trained"].images, strict=True)
     return Validated(
         {**scores, "objects": means, "min_object_score": suggested_threshold(likeness)},
         [image.sample(name, counts["f1"]) for image, name, counts in shown],

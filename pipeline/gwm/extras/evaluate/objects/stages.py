@@ -1,6 +1,6 @@
 """The stages that collect each image's true objects and found objects, from existing masks or from a model."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -102,20 +102,6 @@ class CompareModelObjects(CompareObjects):
     def _rows(self, unit: ImagesToCompare) -> Iterator[MaskRow]:
         with as_gwm_error((UnitError, FloatingPointError), "An image of the ground truth cannot be scored"):
             yield from segmented(self._finder, [each.path for each in unit.images], self._config.decode)
-
-
-def compare_models(
-    finders: Mapping[str, "Predictor"],
-    images: Sequence[ImageObjects],
-    limits: DecodeLimits,
-    *,
-    with_masks: bool,
-) -> Iterator[tuple[str, MaskRow, ComparedImage]]:
-    """Runs each model on each image; yields the model's name, its row, and its comparison with the true objects."""
-    rows = [segmented(finder, [image.path for image in images], limits) for finder in finders.values()]
-    for image, *of_models in zip(images, *rows, strict=True):
-        for name, row in zip(finders, of_models, strict=True):
-            yield name, row, compare(image, row, limits, with_masks=with_masks)
 
 
 def segmented(finder: "Predictor", urls: Sequence[str], limits: DecodeLimits) -> Iterator[MaskRow]:
