@@ -140,7 +140,12 @@ def rows(folder: Path) -> None:
                 return progress.exists() and json.loads(progress.read_text())["total"] is not None
 
             began = time.time()
-            words = (f"model={TINY_MODEL}", "keep_columns=[id]", "write_files=false")
+            words = (
+                f"model={TINY_MODEL}",
+                "keep_columns=[id]",
+                "write_files=false",
+                "decode.trust_lists=true",
+            )
             done = gwm("segment", listed, output, *words, until=is_listed)
             first_s = min(shard.stat().st_mtime for shard in output.glob("shards/*.parquet")) - began
             case = f"a list of {num_rows:,} rows"
@@ -199,7 +204,7 @@ def urls(folder: Path) -> None:
             names = (("dead", "slow", "expired")[n % 3] if n % 10 == 0 else "good" for n in range(num_urls))
             listed, output = folder / f"{num_urls}.txt", folder / f"masks-{num_urls}"
             listed.write_text("".join(f"{server.url}/{name}-{n}.jpg\n" for n, name in enumerate(names)))
-            done = gwm("segment", listed, output, f"model={TINY_MODEL}")
+            done = gwm("segment", listed, output, f"model={TINY_MODEL}", "decode.trust_lists=true")
             errors = pq.read_table(output / "shards")["error"]
             counts = {"reasons": len(errors) - errors.null_count, "exit_code": done["code"]}
             case = f"{num_urls:,} web addresses"

@@ -89,8 +89,8 @@ class DecodeLimits:
     file, and says what it assumes."""
     trust_lists: bool | None = None
     """Whether lists and Parquet files may name any file, bucket or private address, and public addresses redirect to
-    private ones. false confines them to their folder and to public addresses. By default, that applies to lists read
-    over the web or from the Hugging Face hub."""
+    private ones. false confines them to their folder and to public addresses. So does the default, except for a list of
+    paths alone in your own folder or bucket."""
     skip_noai: bool | None = None
     """Skip web images whose X-Robots-Tag says noai, noimageai, noindex, noimageindex or none; by default in new
     outputs."""

@@ -17,8 +17,16 @@ MAX_SIDECAR_BYTES = 1 * MIB
 
 # Lists
 
-MAX_LINE_CHARACTERS = 2**26
-"""The longest line of a list."""
+MAX_ROW_CHARACTERS = 2**24
+"""The longest row of a list."""
+MAX_LIST_COLUMNS = 10_000
+"""The most columns of a list."""
+MAX_ENTRY_CHARACTERS = 2**14
+"""The longest path or URL in a list. A signed URL has a few thousand characters."""
+MAX_ROW_DEPTH = 100
+"""The deepest nesting in a row of a JSONL list."""
+MAX_ROW_CLIPS = 100_000
+"""The most clips in one row of a list."""
 
 # Configs
 

@@ -19,6 +19,7 @@ from gwm.common.console import printable
 from gwm.common.errors import UnitError
 from gwm.common.limits import MAX_SIDECAR_BYTES, size_in_words
 from gwm.inputs.columns import kept
+from gwm.inputs.headings import cells_named
 from gwm.inputs.kinds import ARCHIVE_SUFFIXES, KINDS, METADATA_NAMES, SIDE_FILES, Columns, Kind, suffix_of
 
 BROKEN = (tarfile.TarError, zipfile.BadZipFile, gzip.BadGzipFile, zlib.error, lzma.LZMAError, EOFError)
@@ -65,8 +66,6 @@ class Index:
     """Returns messages on the fields of a tar's samples that are left out, apart from the members with these names."""
     metadata: Mapping[str, int] = field(default_factory=dict)
     """The positions of the metadata files among the members, by their names."""
-    paths_elsewhere: Sequence[str] = ()
-    """The file paths in a Parquet file whose rows may refer to files instead of holding their bytes."""
     images: Sequence[ArchiveEntry] = ()
     """All images of a tar or zip, in any field, because they may be video frames."""
 
@@ -220,7 +219,7 @@ class _Samples:
         text = opened().read(size_bytes).decode("utf-8-sig")
         fields = json.loads(text) if is_json else {}
         fields = {**(fields if isinstance(fields, dict) else {}), name: text}
-        return {each: fields[each] for each in self._keep if each in fields}
+        return cells_named(self._keep, fields)
 
     def entries(self) -> list[ArchiveEntry]:
         """Returns the images and videos, with metadata from their own sidecar files or their WebDataset sample.

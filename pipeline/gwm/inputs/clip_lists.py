@@ -4,11 +4,13 @@ import math
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from itertools import islice
 
 from gwm.common.console import say_once
+from gwm.common.limits import MAX_ROW_CLIPS
+from gwm.inputs.headings import cells_named
 from gwm.inputs.kinds import VIDEO_SUFFIXES, Source, suffix_of
 from gwm.inputs.layouts import FRAMES_SUFFIX
-from gwm.inputs.tables import folded
 
 WHOLE_VIDEOS = "none"
 """The value of decode.clip_column that ignores clip columns and reads whole videos."""
@@ -27,7 +29,8 @@ Span = tuple[float, float]
 
 def clips_of(video: Source, row: Mapping[str, object], column: str | None) -> Iterator[Source]:
     """Yields an input per clip in a list file's row, named like `walk.mp4/1.5-4.mp4`, or else the whole video."""
-    cells = {folded(name): value for name, value in row.items() if value not in (None, "")}
+    named = cells_named([column] if column else COLUMNS, row)
+    cells = {name: value for name, value in named.items() if value not in (None, "")}
     spans = None if column == WHOLE_VIDEOS else _spans(cells, column)
     if not spans:
         yield video
@@ -39,13 +42,13 @@ def clips_of(video: Source, row: Mapping[str, object], column: str | None) -> It
 
 
 def _spans(cells: Mapping[str, object], chosen: str | None) -> list[Span] | None:
-    column, takes_pairs = (chosen or CLIPS).lower(), chosen is None
+    column, takes_pairs = chosen or CLIPS, chosen is None
     if column in cells:
         _say_used(f"the column {column} gives")
         plain = re.sub(r"dtype=\w+|np\.float\d+|array", "", str(cells[column]))
-        times = [*map(_seconds, re.findall(TIME, plain))]
+        times = [_seconds(each[0]) for each in islice(re.finditer(TIME, plain), 2 * MAX_ROW_CLIPS + 1)]
         if len(times) % 2 or re.sub(rf"{TIME}|[][(),;'\"\s]", "", plain):
-            return [UNREADABLE]
+            return [UNREADABLE]  # also with over MAX_ROW_CLIPS
         return [*zip(times[::2], times[1::2], strict=True)]
     for start, end in PAIRS if takes_pairs else ():
         if start in cells or end in cells:

@@ -2,41 +2,60 @@
 
 import json
 import re
+import reprlib
 import zlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from itertools import takewhile
 from urllib.parse import unquote
 
 import pyarrow as pa
 
-from gwm.inputs.kinds import Columns, Value, is_web
+from gwm.common.errors import UnitError
+from gwm.inputs.headings import cells_named
+from gwm.inputs.kinds import KINDS, Columns, Source, Value, is_web, suffix_of
 from gwm.inputs.web import with_public_urls
 
 KEY = "key"
 """A column of this name is the input's key, as in the tables of img2dataset."""
 TYPES = ("bool", "int64", "uint64", "double")
-"""The Arrow types tried for a kept column, narrowest first. A column that fits none is stored as text."""
-HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"
-"""Stands for null in the name of a partition's folder."""
+"""The Arrow types tried for a kept column, narrowest first. A column that fits none is stored as TEXT."""
+TEXT = "string"
+"""The Arrow type that holds any value."""
 WHOLE_NUMBER = re.compile(r"0|-?[1-9][0-9]{0,17}")
 """Matches the integers that lose nothing as numbers, unlike 007."""
 
 
 def kept(row: Mapping[str, object], names: Sequence[str]) -> Columns:
     """Returns the (name, value) pairs of the named columns that a row has."""
-    return tuple((name, plain(row[name])) for name in names if name in row)
+    return tuple((name, plain(cell)) for name, cell in cells_named(names, row).items())
 
 
 def partition_columns(url: str, names: Sequence[str]) -> Columns:
-    """Returns those of the named columns that a table has from its Hive partitions, folders such as `label=cat`."""
+    """Returns those of the named columns that a table has from its Hive partitions, folders such as `label=cat`.
+
+    Raises UnitError if such a folder's name cannot be decoded.
+    """
     path = unquote(url.partition("?")[0]) if is_web(url) else url
-    folders = (folder.partition("=") for folder in path.split("/")[:-1])
-    return kept({unquote(name): _partition_value(text) for name, mark, text in folders if mark}, names)
+    if not names or "=" not in path:
+        return ()
+    import pyarrow.dataset as ds  # here, because it takes long to import
+
+    # As text, because pyarrow would make 7 of 007.
+    partitioning = ds.HivePartitioning(pa.schema(dict.fromkeys(names, pa.string())))
+    try:
+        texts = ds.get_partition_keys(partitioning.parse(path))
+    except ValueError as error:
+        raise UnitError("the name of one of its partitions is not UTF-8") from error
+    values = {name: int(text) if WHOLE_NUMBER.fullmatch(text or "") else text for name, text in texts.items()}
+    return kept(values, names)
 
 
-def _partition_value(text: str) -> Value:
-    if text == HIVE_NULL:
-        return None
-    return int(text) if WHOLE_NUMBER.fullmatch(text) else unquote(text)
+def columns_of_partitions(urls: Iterable[str], names: Sequence[str]) -> Iterator[Columns]:
+    """Yields the `partition_columns` of a folder's files. An image or a video shows that it is no partitioned table."""
+    for url in takewhile(lambda each: suffix_of(each) not in KINDS, urls):
+        with suppress(UnitError):  # reading that table says why
+            yield partition_columns(url, names)
 
 
 def hash_of(*said: object) -> int:
@@ -61,35 +80,36 @@ def _nested(value: object) -> object:
     return [*map(_nested, value)] if isinstance(value, list) else plain(value)
 
 
-def type_of(values: Iterable[Value]) -> str:
-    """The name of the Arrow type that holds all these values."""
-    given = [value for value in values if value is not None]
-    return next((name for name in TYPES if given and all(_fits(value, name) for value in given)), "string")
+def types_of(rows: Iterable[Columns], names: Sequence[str]) -> list[tuple[str, str]]:
+    """Returns each named column with the Arrow type that holds all its values."""
+    fitting: dict[str, Sequence[str]] = {}
+    for row in rows:
+        for name, value in dict(row).items():
+            if value is not None:
+                fitting[name] = [each for each in fitting.get(name, TYPES) if _fits(value, each)]
+    return [(name, next(iter(fitting.get(name, ())), TEXT)) for name in dict.fromkeys(names)]
 
 
 def column_of(values: Iterable[Value], type_name: str) -> pa.Array:
-    """Returns the values as an Arrow array of this type. Values that do not fit the type become null."""
-    if type_name == "string":
+    """Returns the values as an Arrow array of this type. A `misfit`, which only a failed row has, becomes null."""
+    if type_name == TEXT:
         return pa.array([each if each is None else str(each) for each in values], pa.string())
     return pa.array(
         [each if _fits(each, type_name) else None for each in values], pa.type_for_alias(type_name)
     )
 
 
-def misfit_notes(rows: Sequence[Columns], types: Sequence[tuple[str, str]]) -> list[str]:
-    """Returns a warning for each kept column in which a value of these rows does not fit the column's type."""
-    by_name = dict(types)
-    lost = {
-        name
-        for row in rows
-        for name, value in row
-        if value is not None and by_name.get(name, "string") != "string" and not _fits(value, by_name[name])
-    }
-    return [
-        f"gwm: keep_columns: the first rows made {name} a column of {by_name[name]}, so later values of "
-        "another type are left empty."
-        for name in sorted(lost)
-    ]
+def misfit(source: Source, types: Sequence[tuple[str, str]]) -> str | None:
+    """Returns why an input's kept values cannot be stored in columns of these types, or None if they can."""
+    values = dict(source.columns)
+    for name, type_name in types:
+        value = values.get(name)
+        if value is not None and type_name != TEXT and not _fits(value, type_name):
+            return (
+                f"the {name} of {source.name} is {reprlib.repr(value)}, but the output keeps that column as "
+                f"{type_name}: correct the value, or begin a new output with such a row"
+            )
+    return None
 
 
 def _fits(value: Value, type_name: str) -> bool:

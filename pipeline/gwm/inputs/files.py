@@ -40,7 +40,7 @@ from gwm.inputs.kinds import (
 )
 from gwm.inputs.layouts import FRAMES_SUFFIX, annotation_members, frames_by_video, video_of_member
 from gwm.inputs.parquet import ElsewhereError, ParquetReader
-from gwm.inputs.reach import LEADS_OUTSIDE, TRUST_VARIABLE, Reach, located
+from gwm.inputs.reach import TRUST_VARIABLE, Reach, located
 from gwm.inputs.recordings import repeated_sequences
 from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.tiff import is_stack, is_stack_at_a_glance
@@ -288,10 +288,9 @@ def read_contents(
             _keep_one_resolution(index)
         index.notes += index.field_notes(_join_frames(index, frames) if joins else ())
         index.entries = [*_with_stacks(reader, index, limits.tiff_axes)]
-    reach = Reach(_folder_of(archive.url), limits.trust_lists)
-    for path in index.paths_elsewhere:
-        reach.marked(*located(path, _folder_of(archive.url)))
-    of_partitions = partition_columns(archive.url, keep_columns) if isinstance(reader, ParquetReader) else ()
+        of_partitions = (
+            partition_columns(archive.url, keep_columns) if isinstance(reader, ParquetReader) else ()
+        )
     members: dict[str, Source] = {}
     for entry in index.entries:
         name = f"~{entry.position}/{entry.name}" if entry.name in members else entry.name
@@ -302,7 +301,7 @@ def read_contents(
             key=entry.key,
             columns=(*of_partitions, *entry.columns),
         )
-    notes = [*index.notes, *[LEADS_OUTSIDE] * reach.leads_outside]
+    notes = [*index.notes]
     if frames is None and len({each.kind == "image" for each in index.entries}) > 1:
         notes.append("gwm: still images in archives get no flow; frames=true treats numbered ones as videos.")
     metadata = [Member(archive.url, position, name).url for name, position in index.metadata.items()]

@@ -17,6 +17,7 @@ from gwm.config import DecodeLimits
 from gwm.inputs.clip_lists import clips_of
 from gwm.inputs.columns import KEY, hash_of, kept, plain
 from gwm.inputs.files import READ_AT_ONCE, is_doubtful, is_nameless, with_kinds
+from gwm.inputs.headings import cells_named
 from gwm.inputs.kinds import (
     ARCHIVE_SUFFIXES,
     KINDS,
@@ -29,7 +30,7 @@ from gwm.inputs.kinds import (
     suffix_of,
 )
 from gwm.inputs.layouts import FRAMES_SUFFIX
-from gwm.inputs.reach import LEADS_OUTSIDE, Reach, located
+from gwm.inputs.reach import Reach, located
 from gwm.inputs.tables import ListedRow
 from gwm.inputs.web import fetch_all, public_url
 from gwm.io import storage
@@ -76,11 +77,9 @@ class ListedSources:
         """
         rows, below = iter(rows), storage.path_from(folder, root)
         while some := [_located(row, folder, below, reach) for row in islice(rows, READ_AT_ONCE)]:
-            if reach and reach.leads_outside:
-                say_once(LEADS_OUTSIDE)
             kinds, sources = self._kinds([*dict.fromkeys(url for url, _, _ in some)]), list[Source]()
             for url, name, (entry, row) in some:
-                own_key, columns = plain(row.get(KEY)), kept(row, self.keep_columns)
+                own_key, columns = plain(cells_named([KEY], row).get(KEY)), kept(row, self.keep_columns)
                 is_described = self.usual == "image" and (own_key is not None or bool(columns))
                 source = Source(
                     url=url,
@@ -137,7 +136,7 @@ class ListedSources:
 def _located(row: ListedRow, folder: str, below: str, reach: Reach | None) -> tuple[str, str, ListedRow]:
     """Returns the URL and name of a row's input, and the row without any class label after the path."""
     entry = row[0]
-    labelled = entry[-1].isdigit() and re.fullmatch(r"(.+\.\w+)\s+\d+", entry)  # as in `photo.jpg 3`
+    labelled = entry[-1].isdigit() and re.fullmatch(r"(.+\.\w++)\s++\d++", entry)  # as in `photo.jpg 3`
     if labelled and suffix_of(labelled[1]) in KINDS:
         entry = labelled[1]
     if "\\" in entry and "/" not in entry and "\0" not in entry and storage.is_local(folder):  # Windows

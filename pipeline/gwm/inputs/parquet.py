@@ -13,11 +13,13 @@ import pyarrow.parquet as pq
 from gwm.common.errors import UnitError
 from gwm.inputs.archives import ArchiveEntry, Index, clean_name
 from gwm.inputs.columns import KEY, kept, plain
+from gwm.inputs.headings import heading_for, headings_for
 from gwm.inputs.kinds import FIRST_BYTES, KINDS, Kind, kind_by_content, suffix_of
 
 BYTES_COLUMNS = ("image", "jpg", "jpeg", "png", "webp", "img", "image_bytes", "video", "mp4", "webm")
 """The usual names of columns with embedded files, likeliest first. Other columns are recognised by their content."""
-KEY_COLUMNS = (KEY, "__key__", "id", "image_id")
+KEY_COLUMNS = (KEY, "id", "image_id")
+"""The names of columns with a row's key, in order of preference. The first also means WebDataset's `__key__`."""
 BUFFER_BYTES = 2**20
 FILES_AT_ONCE, ROWS_AT_ONCE = 8, 4096
 """The number of rows per batch, with and without embedded files."""
@@ -85,7 +87,7 @@ class ParquetReader:
         """Returns the column to read, and notes on the other columns with images or videos."""
         if not (columns := [*self._bytes_columns()]):
             raise UnitError(self.why_no_files() or "it has no column with the bytes of images or videos")
-        chosen = next((name for name in columns if name.lower() == (wanted or "").lower()), None)
+        chosen = heading_for(wanted, columns) if wanted else None
         notes = [f"gwm: a part of a Parquet file is left out: {why}."] if (why := self.why_no_files()) else []
         if chosen is None and columns[1:]:
             notes.append(
@@ -125,37 +127,21 @@ class ParquetReader:
             suffix = ".mp4" if suffix == ".video" else ".jpg"
             if column.lower() not in BYTES_COLUMNS and self._kind_by_content(column) == "video":
                 suffix = ".mp4"
-        key_column = next((name for name in KEY_COLUMNS if name in self.names), None)
+        key_column = next(iter(headings_for(KEY_COLUMNS, self.names)), None)
         kind = self._file.schema_arrow.field(column).type
         has_paths = pa.types.is_struct(kind) and kind.get_field_index("path") >= 0
-        columns = [
-            name for name in dict.fromkeys((key_column, *keep)) if name in self.names and name != column
-        ]
-        entries, paths = [], []
-        rows = self._rows([*map(str, columns), *([f"{column}.path"] if has_paths else [])])
+        wanted_columns = [key_column, *keep] if key_column else keep
+        columns = [name for name in headings_for(wanted_columns, self.names) if name != column]
+        entries = []
+        rows = self._rows([*columns, *([f"{column}.path"] if has_paths else [])])
         for number, row in enumerate(islice(rows, at_most)):
-            path = plain(given := (row.pop(column, None) or {}).get("path"))
-            paths += [given] if isinstance(given, str) and given else []
+            path = plain((row.pop(column, None) or {}).get("path"))
             key = plain(row[key_column]) if key_column else path
             name = clean_name(str(path or key or number).rpartition("/")[2]) or str(number)
             name += "" if suffix_of(name) in KINDS else suffix
             key = None if key is None else str(key)
             entries.append(ArchiveEntry(number, folder + name, KINDS[suffix_of(name)], key, kept(row, keep)))
-        elsewhere = paths if paths and self._lacks_bytes(column) else []
-        return Index(
-            entries=entries, seek_cost=max(self._sizes, default=1), paths_elsewhere=elsewhere, notes=notes
-        )
-
-    def _lacks_bytes(self, column: str) -> bool:
-        """Whether, judging by the footer's statistics, some row may have only a path and no bytes."""
-        footer = self._file.metadata
-        groups = map(footer.row_group, range(footer.num_row_groups))
-        parts = (group.column(number) for group in groups for number in range(group.num_columns))
-        return any(
-            part.statistics is None or part.statistics.null_count
-            for part in parts
-            if part.path_in_schema == f"{column}.bytes"
-        )
+        return Index(entries=entries, seek_cost=max(self._sizes, default=1), notes=notes)
 
     def _rows(self, columns: Sequence[str]) -> Iterator[dict[str, Any]]:
         if not columns:

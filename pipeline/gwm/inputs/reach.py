@@ -7,7 +7,9 @@ The decision is stored as a mark in the entry's URL (`common/console.py`), so it
 import os
 import posixpath
 import re
+from collections.abc import Callable
 from contextlib import suppress
+from functools import cached_property
 from ipaddress import ip_address
 from pathlib import Path
 from urllib.parse import unquote
@@ -22,21 +24,21 @@ LITERAL_HOST = re.compile(
 )
 TRUST_VARIABLE = "_GWM_TRUST_LISTS"
 """The environment variable that passes decode.trust_lists to the sandbox, as JSON."""
-LEADS_OUTSIDE = (
-    "gwm: some entries lead out of their list's folder, or to private addresses, and are read. For a list or a Parquet "
-    "file that you have downloaded, add decode.trust_lists=false."
-)
 
 
 class Reach:
-    """Decides, by decode.trust_lists, which URLs the lists in one folder may point to."""
+    """Decides, by decode.trust_lists, which URLs a list or a Parquet file in a folder may point to.
 
-    def __init__(self, folder: str, trust_lists: bool | None) -> None:
+    By default, only a list of paths alone in the user's own storage may lead out of the folder. One with a web address
+    has probably been downloaded. `has_web_addresses` tells the two apart, and is None for the rows of a Parquet file
+    of pictures.
+    """
+
+    def __init__(
+        self, folder: str, trust_lists: bool | None, has_web_addresses: Callable[[], bool] | None = None
+    ) -> None:
         self._folder, self._trust = split_mark(folder)[1].rstrip("/") + "/", trust_lists
-        is_foreign = is_web(folder) or folder.startswith(("hf://", "ftp://"))
-        self._is_confined = is_foreign if trust_lists is None else not trust_lists
-        self.leads_outside = False
-        """Whether, with decode.trust_lists unset, an entry was allowed that `false` would refuse."""
+        self._has_web_addresses = has_web_addresses
 
     def marked(self, url: str, is_relative: bool) -> str:
         """Returns a listed URL, marked if needed with the access allowed: refused, public hosts only, or any host."""
@@ -45,18 +47,24 @@ class Reach:
         url = split_mark(url)[1]
         if self._trust:
             return with_mark(ANYWHERE, url) if is_web(url) else url
-        if not self._is_confined:
-            self.leads_outside = self.leads_outside or (
-                _names_private_host(url) if is_web(url) else not url.startswith(self._folder)
-            )
-            return url
         if is_web(url):
             # The user has named this very server. A name, unlike a number, could lead elsewhere by now.
             is_beside = is_relative and _names_private_host(self._folder) and self._is_inside(unquote(url))
             return url if is_beside else with_mark(PUBLIC_ONLY, url)
+        if (
+            storage.is_local(url) and self._is_users_own
+        ):  # reading the list once is quicker than following all links
+            return url
         member = member_at(url)
         is_inside = self._is_inside(url) and (member is None or self._is_inside(member.archive))
-        return url if is_inside else with_mark(REFUSED, url)
+        return url if is_inside or self._is_users_own else with_mark(REFUSED, url)
+
+    @cached_property
+    def _is_users_own(self) -> bool:
+        is_foreign = is_web(self._folder) or self._folder.startswith(("hf://", "ftp://"))
+        if is_foreign or self._trust is False or self._has_web_addresses is None:
+            return False
+        return not self._has_web_addresses()
 
     def _is_inside(self, url: str) -> bool:
         if storage.is_local(url):

@@ -3,9 +3,10 @@
 import posixpath
 import zlib
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import chain, compress, groupby
 from operator import attrgetter, not_
 
@@ -13,7 +14,7 @@ from gwm.common.console import printable, say_once, without_secrets
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
 from gwm.inputs import clip_lists
-from gwm.inputs.columns import KEY, partition_columns
+from gwm.inputs.columns import KEY
 from gwm.inputs.files import kinds_of, present, with_kinds
 from gwm.inputs.frame_names import are_counted, are_one_sequence, frames_among, pattern_of, shapes_of
 from gwm.inputs.image_files import are_unlike, look_at_image
@@ -38,7 +39,7 @@ from gwm.inputs.reach import Reach
 from gwm.inputs.recordings import RESOLUTION, in_one_resolution
 from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.still_images import Found, StillImages, sources_in
-from gwm.inputs.tables import LIST_SUFFIXES, BadListError, ListedRow, has_bytes, read_rows
+from gwm.inputs.tables import LIST_SUFFIXES, BadListError, has_bytes, has_web_addresses, read_rows
 from gwm.inputs.web import public_url
 from gwm.io import storage
 from gwm.io.listing import PAGE_FILES, File, Files, in_pages
@@ -258,7 +259,6 @@ class Search:
             clip_column=self.limits.clip_column,
             tiff_axes=self.limits.tiff_axes,
         )
-        reach = Reach(root, self.limits.trust_lists)
         for table in tables:
             self.unread -= Counter([suffix_of(table.url)])
             try:
@@ -268,8 +268,7 @@ class Search:
                 clips = [self.limits.clip_column] if self.limits.clip_column else clip_lists.COLUMNS
                 reading = replace(LISTING_LIMITS, url_column=self.limits.url_column)
                 rows = read_rows(table.url, reading, (KEY, *self.keep_columns, *clips))
-                if of_partitions := dict(partition_columns(table.url, self.keep_columns)):
-                    rows = _with_columns(rows, of_partitions)
+                reach = Reach(root, self.limits.trust_lists, partial(has_web_addresses, table.url, reading))
                 for source in listed.of(rows, posixpath.dirname(without_secrets(table.url)), root, reach):
                     if self.images or source.kind != "image":
                         yield source
@@ -409,11 +408,6 @@ class Search:
         }
         parts = [f"{count:,} file{'s' * (count > 1)} {why}" for why, count in reasons.items() if count]
         return f"left out {' and '.join(parts)}" if parts else ""
-
-
-def _with_columns(rows: Iterable[ListedRow], columns: Mapping[str, object]) -> Iterator[ListedRow]:
-    """Adds columns to each row of a list that lacks them."""
-    return ((entry, {**columns, **row}) for entry, row in rows)
 
 
 def _with_details(table: Source) -> Source:

@@ -4,6 +4,8 @@ from collections.abc import Iterator, Sequence
 
 import pyarrow as pa
 
+from gwm.common.console import printable
+from gwm.common.errors import UnitError
 from gwm.common.placement import WAITS_FOR_STORAGE
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
@@ -11,7 +13,7 @@ from gwm.engine.stage import LastStage
 from gwm.formats import ownership
 from gwm.formats.manifest import shard_metadata, with_errors
 from gwm.formats.masks import MaskRow, mask_table, with_input_columns, with_times_and_boxes
-from gwm.inputs.columns import misfit_notes
+from gwm.inputs.columns import misfit
 from gwm.inputs.kinds import Source
 from gwm.inputs.web import SKIPPED_FOR_NOAI
 from gwm.masks.chunks import Chunk, MaskedChunk, VideoChunk
@@ -33,13 +35,11 @@ class WriteMaskShard(LastStage[MaskedChunk]):
     def work(self, unit: MaskedChunk) -> Iterator[Outcome]:
         """Writes one chunk's per-image files, such as PNG masks, and then its Parquet file of masks."""
         chunk = unit.chunk
-        masks = unit.masks
+        masks = self._without_misfits(chunk, unit.masks)
         if not isinstance(chunk, VideoChunk):
             write_image_files(self._writers, zip(masks, chunk.files.urls, strict=True), self.num_threads)
         inputs = chunk.inputs or [Source(url="", name=name, kind="image") for name in chunk.names]
         table = self._table(chunk, masks, inputs)
-        misfits = misfit_notes([source.columns for source in inputs], self.output.record.kept_types)
-        chunk.notes = [*chunk.notes, *misfits]
         for url, content in unit.files.items():
             ownership.write_bytes(url, content, ownership.proven)
         entry = self.output.write_shard(chunk.unit, table)
@@ -47,6 +47,18 @@ class WriteMaskShard(LastStage[MaskedChunk]):
         errors = [mask.error for mask in masks if mask.error]
         num_noai = sum(1 for error in errors if error.endswith(SKIPPED_FOR_NOAI))
         yield Outcome.of(chunk, "done", entry, reason=errors[0] if errors else "", num_noai=num_noai)
+
+    def _without_misfits(self, chunk: Chunk, masks: list[MaskRow]) -> list[MaskRow]:
+        """Fails each image that has a kept value which its column cannot hold. Raises UnitError for such a video."""
+        reasons = [misfit(source, self.output.record.kept_types) for source in chunk.inputs]
+        if not any(reasons):
+            return masks
+        if isinstance(chunk, VideoChunk):
+            raise UnitError(reasons[0])
+        return [
+            MaskRow(source=mask.source, error=printable(reason)) if reason else mask
+            for mask, reason in zip(masks, reasons, strict=True)
+        ]
 
     def _table(self, chunk: Chunk, masks: list[MaskRow], inputs: Sequence[Source]) -> pa.Table:
         """Builds the table of a chunk's shard: its masks, the columns of their inputs, and the shard's metadata."""

@@ -15,6 +15,7 @@ from av.video.reformatter import VideoReformatter
 from av.video.stream import VideoStream
 
 from gwm.common.errors import UnitError
+from gwm.common.limits import MAX_ROW_CLIPS
 from gwm.inputs.files import frames_in_archive, open_input, present
 from gwm.inputs.frame_names import frames_among, is_reordered
 from gwm.inputs.image_files import look_at_image, value_range_here
@@ -52,8 +53,8 @@ def probe(source: Source) -> VideoIndex:
     if source.span_s is not None:
         if not source.span_s[0] < source.span_s[1]:
             raise UnitError(
-                f"the row of {source.name} has no start before an end, in seconds or as HH:MM:SS.mmm; "
-                "decode.clip_column=none reads whole videos"
+                f"the row of {source.name} has no start before an end, in seconds or as HH:MM:SS.mmm, or it "
+                f"has over {MAX_ROW_CLIPS:,} clips; decode.clip_column=none reads whole videos"
             )
         index = replace(probe(replace(source, span_s=None)), span_s=source.span_s)
         if len(index.pts) and source.span_s[0] > (last_s := index.times_s[-1]):

@@ -7,13 +7,12 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from gwm.common.console import say_once
 from gwm.common.errors import GwmError
 from gwm.formats.dataset import Dataset
 from gwm.formats.input_index import Manifest
 from gwm.formats.manifest import READERS, ShardEntry, shard_entry, write_part
 from gwm.formats.masks import ROW_FIELDS
-from gwm.inputs.columns import KEY, column_of, misfit_notes
+from gwm.inputs.columns import KEY, column_of, misfit
 from gwm.inputs.kinds import Source
 from gwm.io import storage
 from gwm.io.listing import in_order
@@ -39,14 +38,19 @@ def corrected_shard(output: Dataset, entry: ShardEntry, inputs: Sequence[Source]
         table = pq.ParquetFile(pa.BufferReader(data), page_checksum_verification=True).read(use_threads=False)
     except (pa.ArrowException, OSError) as error:
         raise GwmError(f"{url} is damaged: gwm verify --repair removes it.") from error
+    _refuse_misfits(table, inputs, output.record.kept_types)
     corrected = with_values(table, inputs, output.record.kept_types)
-    if corrected is table:
-        new_entry = shard_entry(entry.unit, data)
-    else:
-        new_entry = output.write_shard(entry.unit, corrected)
-        for note in misfit_notes([source.columns for source in inputs], output.record.kept_types):
-            say_once(note)
+    is_same = corrected is table
+    new_entry = shard_entry(entry.unit, data) if is_same else output.write_shard(entry.unit, corrected)
     return replace(new_entry, versions=entry.versions or new_entry.versions)
+
+
+def _refuse_misfits(table: pa.Table, inputs: Sequence[Source], types: Sequence[tuple[str, str]]) -> None:
+    """Raises GwmError if an input that has a mask in the table now has a kept value that its column cannot hold."""
+    with_masks = {*table.filter(table["error"].is_null())["source"].to_pylist()}
+    for source in inputs:
+        if source.name in with_masks and (reason := misfit(source, types)):
+            raise GwmError(f"keep_columns: {reason}.")
 
 
 def with_values(table: pa.Table, inputs: Sequence[Source], types: Sequence[tuple[str, str]]) -> pa.Table:

@@ -18,13 +18,14 @@ from gwm.formats.input_index import Manifest
 from gwm.formats.manifest import input_key, name_hash, name_hashes
 from gwm.formats.record import DatasetRecord
 from gwm.formats.side_files import SideFiles
-from gwm.inputs.columns import type_of
+from gwm.inputs.columns import TEXT, columns_of_partitions, types_of
 from gwm.inputs.files import with_size
 from gwm.inputs.kinds import Kind, Source, is_web
 from gwm.inputs.lists import listed_name
-from gwm.inputs.search import Search, input_root
+from gwm.inputs.search import Search, input_root, searched_by
 from gwm.inputs.sources import find_inputs, say_repeated_keys, unpacked
 from gwm.inputs.still_images import Found, StillImages, as_sequence, joined, sources_in
+from gwm.io import storage
 from gwm.media.runs import WINDOW_CHUNKS
 from gwm.resume.comparison import name_below, was_video
 from gwm.resume.misread_tiffs import MisreadTiffs
@@ -44,8 +45,10 @@ MOST_KEPT_ROWS = 50_000
 """The most sources from an input list that are cached in memory. Such a list is quick to read again."""
 FETCHED_AHEAD = 512
 """How many web URLs one worker takes at a time, so that it waits for the slow ones concurrently."""
+NUM_TYPED = 100_000
+"""The number of inputs whose values decide the type of a kept column. Listing them takes a few seconds."""
 NUM_INSPECTED = 1000
-"""How many of the first inputs stand for all, for the types of their columns or for what an archive holds."""
+"""How many of the first inputs stand for all, for the columns that they have or for what an archive holds."""
 USUAL_PHOTOGRAPH_BYTES = 50_000
 """The assumed size of an image, for estimating how many an unopened archive holds."""
 ARCHIVES_COUNTED = 2
@@ -169,17 +172,22 @@ class JobInputs:
             return []
         first_files = islice(self._listed(), NUM_INSPECTED)
         first_inputs = unpacked(first_files, config.decode, NUM_INSPECTED, config.keep_columns)
-        rows = [dict(source.columns) for source in islice(first_inputs, NUM_INSPECTED)]
-        existing_columns = set(chain.from_iterable(rows))
+        rows = [source.columns for source in islice(first_inputs, NUM_INSPECTED)]
+        existing_columns = {name for name, _ in chain.from_iterable(rows)}
         missing = [name for name in config.keep_columns if name not in existing_columns]
         if missing:
             raise GwmError(
                 f"keep_columns: the first rows of {self.spec} have no column {', '.join(missing)}."
             )
-        types = {}
-        for name in config.keep_columns:
-            types[name] = type_of(row.get(name) for row in rows)
-        return list(types.items())
+        types = types_of(rows, config.keep_columns)
+        if all(type_name == TEXT for _, type_name in types):
+            return types
+        later_rows = (source.columns for source in islice(self._listed(), NUM_TYPED))
+        searched = searched_by(self.spec)
+        partitions = columns_of_partitions(
+            storage.list_files(searched[0]) if searched else (), config.keep_columns
+        )
+        return types_of(chain(rows, later_rows, partitions), config.keep_columns)
 
     def clips_allowed(self, manifest: Manifest) -> dict[str, int] | None:
         """Returns how many more clips each video or archive gets, by name, or None without a frame budget.

@@ -19,6 +19,7 @@ from torchvision.models.optical_flow import raft_small
 
 from gwm.common.errors import GwmError
 from gwm.common.fingerprint import result_values
+from gwm.common.limits import MAX_ROW_CHARACTERS
 from gwm.common.load_config import load_config
 from gwm.config import DecodeLimits, EstimateFlowConfig, PrepareConfig
 from gwm.extras.evaluate.layouts import AnnotatedSequence
@@ -137,7 +138,7 @@ def test_lists_of_inputs(tmp_path: Path) -> None:
         "list.txt": ({"good": b"a.mp4\n\n# no\n"}, {"binary": bytes(range(256))}),
         "list.csv": (
             {"good": b"id,url\n1,a.mp4\n", "short": b"id,url\n1\n2,a.mp4\n"},
-            {"large-field": b"url\n" + b"a" * 200_000 + b"\n", "binary": bytes(range(256))},
+            {"large-field": b"url\n" + b"a" * (MAX_ROW_CHARACTERS + 1), "binary": bytes(range(256))},
         ),
     }
     for name, (good, bad) in cases.items():

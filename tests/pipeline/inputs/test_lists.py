@@ -10,9 +10,10 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from gwm.inputs.columns import column_of, type_of
+from gwm.inputs.columns import column_of, types_of
 from gwm.inputs.sources import find_images
 from gwm.io import storage
+from tests.helpers.input_files import Said, encoded, put
 
 
 def test_a_folder_of_lists_with_their_columns(run_segment: Any, jpegs: list[bytes], tmp_path: Path) -> None:
@@ -69,11 +70,11 @@ def test_a_long_list_is_not_held(suffix: str, tmp_path: Path) -> None:
 
 def test_repeated_and_faulty_rows_far_down_cost_nothing_else(tmp_path: Path) -> None:
     lines = [b"url", *(b"s3://b/%d.jpg" % (number % 3500) for number in range(9000))]
-    lines += [b"s3://b/caf\xe9.jpg", b"x" * 200_000, b"s3://b/last.jpg"]
+    lines += [b"x" * 200_000, b"s3://b/last.jpg"]
     (tmp_path / "a.csv").write_bytes(b"\n".join(lines))
     names = [source.name for source in find_images(str(tmp_path / "a.csv"))]
     assert names[:3500] == [f"b/{number}.jpg" for number in range(3500)]
-    assert names[3500:] == ["b/caf\\udce9.jpg", "unreadable line 9003 of a.csv", "b/last.jpg"]
+    assert names[3500:] == ["entry 9001 (over 16,384 characters)", "b/last.jpg"]
 
 
 @pytest.mark.parametrize(
@@ -87,5 +88,33 @@ def test_repeated_and_faulty_rows_far_down_cost_nothing_else(tmp_path: Path) -> 
     ],
 )
 def test_kept_columns_keep_their_values(values: list[Any], name: str) -> None:
-    assert type_of(values) == name
+    assert types_of([(("a", value),) for value in values], ["a"]) == [("a", name)]
     assert column_of(values, name).to_pylist() == values
+
+
+def put_weights(folder: Path, jpegs: list[bytes], weights: list[object]) -> Path:
+    rows = [{"path": f"{name}.jpg", "weight": weight} for name, weight in zip("abcd", weights, strict=False)]
+    put(folder, {f"{name}.jpg": jpeg for name, jpeg in zip("abcd", jpegs, strict=False)})
+    put(folder, {"list.jsonl": encoded("list.jsonl", rows)})
+    return folder / "list.jsonl"
+
+
+def test_a_late_value_widens_the_column_of_a_new_output(
+    run_segment: Any, jpegs: list[bytes], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("gwm.resume.to_do.NUM_INSPECTED", 2)
+    done = run_segment(put_weights(tmp_path, jpegs, [1, 3, 2.5]), "keep_columns=[weight]")
+    assert {key: row["weight"] for key, row in done.by_key.items()} == {"a.jpg": 1, "b.jpg": 3, "c.jpg": 2.5}
+
+
+def test_a_value_that_does_not_fit_an_existing_column_is_never_stored_as_null(
+    run_segment: Any, jpegs: list[bytes], tmp_path: Path, capsys: Said
+) -> None:
+    assert run_segment(put_weights(tmp_path, jpegs, [1, 3]), "keep_columns=[weight]").code == 0
+    done = run_segment(put_weights(tmp_path, jpegs, [1, 3, 2.5, 4]), "keep_columns=[weight]")
+    reason = "the weight of c.jpg is 2.5, but the output keeps that column as int64"
+    reason += ": correct the value, or begin a new output with such a row"
+    assert (done.code, done.errors, done.by_key["d.jpg"]["weight"]) == (2, {"c.jpg": reason}, 4)
+    assert run_segment(put_weights(tmp_path, jpegs, ["heavy", 3, 2.5, 4]), "keep_columns=[weight]").code == 1
+    assert "the weight of a.jpg is 'heavy'" in capsys.readouterr().err
+    assert sorted(pq.read_table(done.output / "shards")["weight"].drop_null().to_pylist()) == [1, 3, 4]

@@ -124,7 +124,7 @@ METADATA = {
     "jsonl": ("metadata.jsonl", '{"file_name": "dog/1.jpg", "text": "é, a"}\n'.encode()),
     "jsonl by PowerShell": (
         "metadata.jsonl",
-        '{"file_name": "dog\\\\1.jpg", "text": "é, a"}\r\n'.encode("utf-16"),
+        '{"file_name": "dog\\\\1.jpg", "text": "é, a"}\r\n'.encode("utf-8-sig"),
     ),
     "csv": ("metadata.csv", 'file_name,text\n./dog/1.jpg,"é, a"\n'.encode()),
     "csv by Excel": ("metadata.csv", "file_name;text\r\ndog\\1.jpg;é, a\r\n;\r\n".encode("utf-8-sig")),
@@ -159,7 +159,7 @@ CLIP_LISTS = {
     "by Excel": "URL;Start Time;End Time\r\nv\\a.mp4;0,5;0:00:01\r\nv\\a.mp4;00:02,0;2,5\r\n".encode(
         "utf-8-sig"
     ),
-    "as Unicode text": "url\tstart\tend\r\nv/a.mp4\t0.5\t1\r\nv/a.mp4\t2\t2.5\r\n".encode("utf-16"),
+    "with tabs": b"url\tstart\tend\r\nv/a.mp4\t0.5\t1\r\nv/a.mp4\t2\t2.5\r\n",
 }
 
 

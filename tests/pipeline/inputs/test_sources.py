@@ -92,12 +92,12 @@ def test_lists(tmp_path: Path, form: str) -> None:
 
 
 WRITTEN_BY = {
-    "PowerShell.txt": "photos/a.jpg\r\n".encode("utf-16"),
+    "PowerShell.txt": "photos/a.jpg\r\n".encode("utf-8-sig"),
     "copied as path.txt": b'"photos/a.jpg"\r\n',
     "with labels.txt": b"photos/a.jpg 3\n",
     "Excel, German.csv": b'\xef\xbb\xbfnr;filename;label\r\n1;"photos/a.jpg";cat\r\n',
     "Excel, declared.csv": b"sep=;\r\nphotos/a.jpg;cat\r\n",
-    "Excel, Unicode text.txt": "Label\tImage Path\r\ncat\tphotos/a.jpg\r\n".encode("utf-16"),
+    "Excel, with tabs.txt": b"Label\tImage Path\r\ncat\tphotos/a.jpg\r\n",
     "with a title.csv": b"My photographs,,\n\nid,File,label\n1,photos/a.jpg,cat\n",
     "copied from a chat.csv": b"```csv\nid,path\n1,photos/a.jpg\n```\n",
     "copied from a chat.txt": b"```\nphotos/a.jpg\n```\n",

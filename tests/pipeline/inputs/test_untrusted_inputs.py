@@ -14,15 +14,15 @@ import pytest
 from gwm.cli.main import main
 from gwm.common.console import PUBLIC_ONLY, REFUSED, say_once, split_mark
 from gwm.common.errors import GwmError, UnitError
-from gwm.config import DecodeLimits
 from gwm.inputs.files import open_input, present, read_contents, read_input
-from gwm.inputs.kinds import Source
+from gwm.inputs.kinds import Source, is_web
 from gwm.inputs.reach import Reach, located
 from gwm.inputs.sources import find_images
 from gwm.io import storage
+from tests.helpers.input_files import encoded, put
 from tests.helpers.web_server import web_server
 
-ALLOWS, ADVICE = "decode.trust_lists=true allows", "add decode.trust_lists=false"
+ALLOWS, TRUSTED = "decode.trust_lists=true allows", "decode.trust_lists=true"
 
 
 @pytest.fixture(autouse=True)
@@ -31,7 +31,7 @@ def nothing_said_yet() -> None:
 
 
 def mark_of(entry: str, folder: str, trust_lists: bool | None = None) -> str:
-    return split_mark(Reach(folder, trust_lists).marked(*located(entry, folder)))[0]
+    return split_mark(Reach(folder, trust_lists, lambda: is_web(entry)).marked(*located(entry, folder)))[0]
 
 
 def with_paths(*paths: str) -> bytes:
@@ -58,7 +58,8 @@ def test_where_the_entries_of_a_list_may_lead() -> None:
         assert {mark_of(entry, folder, trust) for entry in own} == {REFUSED}
         assert mark_of("http://!anywhere@h/a.jpg", folder, trust) == PUBLIC_ONLY
         assert {mark_of(entry, folder, True) for entry in own} == {""}
-    assert {mark_of(entry, bucket) for entry in (*own, "http://h/a.jpg")} == {""}
+    assert {mark_of(entry, bucket) for entry in own} == {""}
+    assert mark_of("http://h/a.jpg", bucket) == PUBLIC_ONLY
     assert mark_of("a.jpg", site) == PUBLIC_ONLY
     assert {mark_of(entry, hub) for entry in ("a.jpg", "../b/a.jpg", "hf://datasets/me/set@v2/a.jpg")} == {""}
     others = (
@@ -79,7 +80,7 @@ def test_no_spelling_leads_out_of_the_folder(tmp_path: Path, monkeypatch: pytest
     assert mark_of(f"{hub}/a#member=0/../../private/frames", hub) == REFUSED
 
 
-def test_an_own_list_is_read_with_one_warning_or_confined(
+def test_a_list_of_paths_alone_may_name_any_file_unless_it_is_confined(
     jpegs: list[bytes], tmp_path: Path, capfd: Any
 ) -> None:
     for name in ("set/in.jpg", "set2/out.jpg", "set/frames/1.jpg"):
@@ -91,15 +92,51 @@ def test_an_own_list_is_read_with_one_warning_or_confined(
     assert len([*find_images(str(listed))]) == 2
     assert capfd.readouterr().err == ""
     listed.write_text(f"in.jpg\n../set2/out.jpg\n{tmp_path}/set2/out.jpg\nlink.jpg\nframes\n")
-    for trust, num_warnings in ((True, 0), (None, 1), (None, 0)):
+    for trust in (True, None):
         assert all(storage.exists(source.url) for source in find_images(str(listed), trust_lists=trust))
-        assert capfd.readouterr().err.count(ADVICE) == num_warnings
+        assert capfd.readouterr().err == ""
     inside, *others = find_images(str(listed), trust_lists=False)
     assert read_input(inside.url, max_bytes=1, timeout_s=1) == jpegs[0]
     assert len(others) == 4
     for source in others:
         with pytest.raises(UnitError, match=ALLOWS):
             read_input(source.url, max_bytes=1, timeout_s=1)
+
+
+@pytest.mark.parametrize("name", ["list.txt", "list.csv", "list.jsonl", "list.parquet"])
+def test_one_web_address_anywhere_confines_a_list(name: str, tmp_path: Path) -> None:
+    """Nothing is opened."""
+    entries = ["../a.jpg", f"{tmp_path}/b.jpg", "s3://b/c.jpg", *["inside.jpg"] * 1500, "HTTPS://h/d.jpg"]
+    rows = [{"path": entry} for entry in entries]
+    put(tmp_path, {f"set/{name}": "\n".join(entries) if name == "list.txt" else encoded(name, rows)})
+    marks = [split_mark(source.url)[0] for source in find_images(f"{tmp_path}/set/{name}")]
+    assert marks == [REFUSED, REFUSED, REFUSED, "", PUBLIC_ONLY]
+
+
+def test_a_downloaded_list_reaches_nothing_private_until_it_is_trusted(
+    run_segment: Any, jpegs: list[bytes], tmp_path: Path
+) -> None:
+    with web_server(jpegs[0]) as server:
+        entries = f"../passport.jpg\nown.jpg\nrows.parquet\n{server.url}/a.jpg\n{server.url}/17"
+        rows = with_paths("../passport.jpg", f"{server.url}/b.jpg")
+        put(
+            tmp_path,
+            {
+                "passport.jpg": jpegs[1],
+                "set/own.jpg": jpegs[2],
+                "set/rows.parquet": rows,
+                "set/a.txt": entries,
+            },
+        )
+        done = run_segment(tmp_path / "set/a.txt")
+        assert (done.code, server.asked) == (2, [])
+        assert [row["source"] for row in done.rows if row["mask_rle"]] == ["own.jpg"]
+        assert [ALLOWS in error for error in done.errors.values()] == [True] * 5
+        trusted = run_segment(tmp_path / "set/a.txt", TRUSTED, "retry_quarantined=true")
+        assert (trusted.code, len(trusted.rows), trusted.errors) == (0, 6, {})
+        server.asked.clear()
+        assert run_segment(tmp_path / "set/a.txt").rows == trusted.rows
+        assert not server.asked
 
 
 @pytest.mark.slow
@@ -146,12 +183,12 @@ def test_the_paths_in_rows_are_judged_and_followed_once(
     archive = Source(url=str(path), name="a.parquet", kind="archive")
     contents = read_contents(archive)
     inside, outside, itself = (member.url for member in contents.members)
-    assert [ADVICE in note for note in contents.notes] == [True]
-    assert not read_contents(archive, limits=DecodeLimits(trust_lists=True)).notes
+    assert not contents.notes
+    monkeypatch.setenv("_GWM_TRUST_LISTS", "true")
     assert read_input(outside, max_bytes=1, timeout_s=1) == jpegs[0]
     with pytest.raises(UnitError, match="its path names a row"):
         read_input(itself, max_bytes=1, timeout_s=1)
-    monkeypatch.setenv("_GWM_TRUST_LISTS", "false")
+    monkeypatch.delenv("_GWM_TRUST_LISTS")
     assert read_input(inside, max_bytes=1, timeout_s=1) == jpegs[0]
     with pytest.raises(UnitError, match=ALLOWS):
         read_input(outside, max_bytes=1, timeout_s=1)
@@ -181,10 +218,10 @@ def test_noai_images_are_skipped_and_counted_in_new_outputs(
         server.answers["/no.jpg"] = [(200, {"X-Robots-Tag": "noai, noimageai"})]
         (tmp_path / "a.parquet").write_bytes(with_paths(f"{server.url}/no.jpg"))
         (urls := tmp_path / "a.txt").write_text(f"{server.url}/a.jpg\n{server.url}/no.jpg\na.parquet\n")
-        done = run_segment(urls)
+        done = run_segment(urls, TRUSTED)
         assert (done.summary["noai"], len(done.errors), len(done.rows)) == (2, 2, 3)
         assert all("X-Robots-Tag: noai" in error for error in done.errors.values())
         shutil.copytree(done.output, old := tmp_path / "old")
-        assert run_segment(urls, "decode.skip_noai=false", "retry_quarantined=true").code == 0
+        assert run_segment(urls, TRUSTED, "decode.skip_noai=false", "retry_quarantined=true").code == 0
         (old / "dataset.json").write_text((old / "dataset.json").read_text().replace('"samples": true,', ""))
-        assert run_segment(urls, "retry_quarantined=true", output="old").code == 0
+        assert run_segment(urls, TRUSTED, "retry_quarantined=true", output="old").code == 0

@@ -13,6 +13,8 @@ from gwm.inputs.web import public_url
 from tests.helpers.paths import TESTS
 from tests.helpers.web_server import web_server
 
+TRUSTED = "decode.trust_lists=true"
+"""The tests' servers have a private address."""
 SAME = {
     "https://h/a.jpg": [
         "https://user:SECRET@h/a.jpg",
@@ -66,7 +68,7 @@ def test_no_entry_ends_the_job(run_segment: Any, jpegs: list[bytes], tmp_path: P
         }
         (tmp_path / "urls.txt").write_text("\n".join([*bad, *good]))
         limits = ("decode.url_timeout_s=600", f"decode.max_bytes={2**28}")
-        done = run_segment(tmp_path / "urls.txt", *limits, "chunk_images=32")
+        done = run_segment(tmp_path / "urls.txt", *limits, "chunk_images=32", TRUSTED)
     assert done.code == 2
     assert {key for key, row in done.by_key.items() if row["mask_rle"]} == {*good}
     assert not {url: done.by_key[url]["error"] for url in bad if bad[url] not in done.by_key[url]["error"]}
@@ -79,7 +81,7 @@ def test_no_slow_server_ends_the_job(run_segment: Any, jpegs: list[bytes], tmp_p
     with web_server(jpegs[0] + bytes(10**6)) as server:
         slow = [f"{server.url}/slow.jpg", f"{server.url}/drips.jpg"]
         (tmp_path / "urls.txt").write_text("\n".join([*slow, "good.jpg"]))
-        done = run_segment(tmp_path / "urls.txt", "decode.url_timeout_s=0.5")
+        done = run_segment(tmp_path / "urls.txt", "decode.url_timeout_s=0.5", TRUSTED)
     assert done.code == 2
     assert done.by_key["good.jpg"]["mask_rle"]
     assert all("took longer than decode.url_timeout_s (0.5 s)" in done.by_key[url]["error"] for url in slow)
@@ -95,7 +97,7 @@ def write_list(path: Path, url: str, signature: str, second: str = "") -> None:
 def test_signatures_are_in_no_output_and_may_change(
     run_segment: Any, jpegs: list[bytes], tmp_path: Path, capfd: Any
 ) -> None:
-    words = ("keep_columns=[id,url]", "cutouts=true", "report.num_samples=4")
+    words = ("keep_columns=[id,url]", "cutouts=true", "report.num_samples=4", TRUSTED)
     with web_server(jpegs[0]) as server:
         write_list(tmp_path / "urls.jsonl", server.url, "SECRET%2F1", "SECRET-expired")
         first = run_segment(tmp_path / "urls.jsonl", *words)
@@ -103,7 +105,9 @@ def test_signatures_are_in_no_output_and_may_change(
         write_list(tmp_path / "urls.jsonl", server.url, "SECRET2")
         done = run_segment(tmp_path / "urls.jsonl", *words)
         for format_ in ("coco", "label_studio", "yolo"):
-            assert main(["export", str(done.output), str(tmp_path / format_), f"format={format_}"]) == 0
+            assert (
+                main(["export", str(done.output), str(tmp_path / format_), f"format={format_}", TRUSTED]) == 0
+            )
     assert (first.code, done.code, done.summary["images"], len(done.rows)) == (2, 0, 1, 2)
     assert {key: row["id"] for key, row in done.by_key.items()} == {
         f"{server.url}/a.jpg": 0,
@@ -133,7 +137,7 @@ def test_an_output_whose_names_have_signatures_goes_on(tmp_path: Path, without_r
 def test_videos_on_the_web(name: str, run_segment: Any, make_video: Any, tmp_path: Path) -> None:
     with web_server(make_video(num_frames=6).read_bytes()) as server:
         (tmp_path / "urls.txt").write_text(f"{server.url}/{name}\n{server.url}/expired.mp4?sig=SECRET\n")
-        done = run_segment(tmp_path / "urls.txt")
+        done = run_segment(tmp_path / "urls.txt", TRUSTED)
     assert (done.code, len(done.rows), done.summary["overlays"]["written"]) == (2, 6, 1)
     assert "SECRET" not in str(
         [(path, path.is_file() and path.read_bytes()) for path in done.output.rglob("*")]

@@ -230,6 +230,7 @@ def test_the_row_of_a_web_image_is_corrected_without_fetching_it(
     segment_stages: StagesOfSegment, tmp_path: Path, capsys: Said
 ) -> None:
     config = segment_stages.config(images=str(tmp_path / "list.csv"), keep_columns=("quality",))
+    config = replace(config, decode=replace(config.decode, trust_lists=True))
     with web_server(picture(0)) as server:
         put(tmp_path, {"list.csv": f"url,key,quality\n{server.url}/a.jpg,1,good\n"})
         segment(config)
