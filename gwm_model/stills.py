@@ -19,7 +19,6 @@ from gwm_model.images import (
     Downscaled,
     Image,
     InputSize,
-    decode_image,
     downscaled_size,
     encode_image,
     resize_image,
@@ -47,20 +46,16 @@ class Downscaler:
     """The network's input, if no step needs more than that."""
     removes_bars: bool = False
     """Whether letterboxing is cropped off later. Such an image keeps `side_px`, as the rest of it is then enlarged."""
-    as_frames: bool = False
-    """Whether images pass through a JPEG, as video frames do. The masks of older outputs depend on it."""
 
     @staticmethod
-    def of(
-        inputs: InputSize, refine: RefineConfig, tiles: int = 1, *, as_frames: bool = False
-    ) -> "Downscaler":
+    def of(inputs: InputSize, refine: RefineConfig, tiles: int = 1) -> "Downscaler":
         """Returns the downscaler for this postprocessing.
 
         The mask refiner and the objects' edges use the network's input. So do the crops around small objects: they
         gain from their finer patches, and hardly from more pixels.
         """
-        if as_frames or tiles > 1 or (refine.needs_image and not refine.uses_decoder(still=True)):
-            return Downscaler(inputs.downscaled_side_px(tiles), as_frames=as_frames)
+        if tiles > 1 or (refine.needs_image and not refine.uses_decoder(still=True)):
+            return Downscaler(inputs.downscaled_side_px(tiles))
         return Downscaler(inputs=inputs, removes_bars=refine.remove_bars)
 
     def __call__(self, image: Image) -> Downscaled:
@@ -77,9 +72,6 @@ class Downscaler:
                 return small
         size = downscaled_size(*size_px, self.side_px)
         is_large = size[0] * size[1] > MAX_UNCOMPRESSED_PIXELS
-        if self.as_frames:
-            encoded = encode_image(resize_image(reader(size), *size))
-            return encoded if is_large else decode_image(encoded)
         pixels = shrink_quickly(reader(size), *size)
         return encode_image(pixels) if is_large else pixels
 

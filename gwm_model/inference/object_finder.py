@@ -62,8 +62,6 @@ class ObjectFinder(RegionPredictor):
     """Precomputed patch logits of the linear probe, by `digest_of` the resized image; these skip the first pass."""
     with_instances: bool = True
     """Whether the instance head, if the segmenter has one, tells the objects of still images apart."""
-    stills_as_frames: bool = False
-    """Whether still images pass through a JPEG and keep their exact shapes, as they did in older outputs."""
 
     def __post_init__(self) -> None:
         supervision = self.segmenter.supervision
@@ -278,11 +276,11 @@ class ObjectFinder(RegionPredictor):
     @property
     def downscaler(self) -> Downscaler:
         """Shrinks still images to the size at which `predict` and `postprocess` need them."""
-        return Downscaler.of(self.inputs, self.refine, self.tiles, as_frames=self.stills_as_frames)
+        return Downscaler.of(self.inputs, self.refine, self.tiles)
 
     def resize(self, image: Downscaled, *, still: bool, shapes: Sequence[float] | None = None) -> Resized:
         """Resizes an image to the network's input: a frame in its own shape, a still image in one of a few `shapes`."""
-        if not still or self.stills_as_frames:
+        if not still:
             return self.inputs.resize(image)
         pixels = as_pixels(image)
         size = input_size(self.inputs, pixels.shape[0], pixels.shape[1], shapes)

@@ -28,7 +28,7 @@ from gwm.extras.export.export import export
 from gwm.extras.export.times import arrow_table
 from gwm.formats.dataset import Dataset, unit_id
 from gwm.formats.manifest import input_key, shard_metadata, write_part
-from gwm.formats.masks import MASK_SCHEMA_VERSION, MaskRow, encode_mask, mask_table, with_times_and_boxes
+from gwm.formats.masks import MaskRow, encode_mask, mask_table, with_times_and_boxes
 from gwm.formats.validation import Checks
 from gwm.inputs.kinds import Source
 from gwm.media.video import probe
@@ -111,7 +111,6 @@ def month(folder: Path, count: int) -> Job[SegmentConfig]:
         str(folder / "masks"),
         kind="masks",
         values={"images": videos},
-        schema_version=MASK_SCHEMA_VERSION,
         root=videos,
     )
     blank, entries = MaskRow(source="", height_px=96, width_px=160), []

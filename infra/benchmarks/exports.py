@@ -16,7 +16,7 @@ from gwm.common.fingerprint import result_values
 from gwm.config import SegmentConfig
 from gwm.formats import manifest
 from gwm.formats.dataset import Dataset, unit_id
-from gwm.formats.masks import MASK_SCHEMA_VERSION, MaskRow, encode_mask, mask_table, with_times_and_boxes
+from gwm.formats.masks import MaskRow, encode_mask, mask_table, with_times_and_boxes
 from gwm.inputs.checksums import checksum_of_bytes
 from gwm.inputs.sources import find_images
 
@@ -57,7 +57,6 @@ def write_masks(folder: Path, num_images: int) -> str:
         config.output,
         kind="masks",
         values=result_values(config),
-        schema_version=MASK_SCHEMA_VERSION,
         root=str(images),
     )
     rows = mask_table([crowd()] * IMAGES_PER_SHARD, source="", segments=False, objects=True, confidences=True)

@@ -11,7 +11,7 @@ from gwm.common.fingerprint import result_values
 from gwm.config import ExportConfig, SegmentConfig
 from gwm.extras.export.export import export
 from gwm.formats.dataset import Dataset
-from gwm.formats.masks import MASK_SCHEMA_VERSION, MaskRow, encode_mask, mask_table, with_times_and_boxes
+from gwm.formats.masks import MaskRow, encode_mask, mask_table, with_times_and_boxes
 
 SIZE = 40, 60
 NEAR, FAR = (5, 5, 20, 10), (40, 20, 8, 15)
@@ -53,7 +53,6 @@ class Masks:
             config.output,
             kind="masks",
             values={**result_values(config), **recorded},
-            schema_version=MASK_SCHEMA_VERSION,
         )
         for number, rows in enumerate(shards):
             table = mask_table(

@@ -6,8 +6,6 @@ from typing import Generic, TypeVar
 
 from gwm.common.fingerprint import Scalar, digest
 from gwm.formats.dataset import Dataset, check_writable
-from gwm.formats.flow_record import FLOW_SCHEMA_VERSION
-from gwm.formats.masks import MASK_SCHEMA_VERSION
 from gwm.formats.model import Model
 from gwm.formats.record import Kind, encode_record, parse_record, read_record
 
@@ -15,14 +13,14 @@ C = TypeVar("C", covariant=True)
 
 PLACES = frozenset({"images", "videos", "model", "flow", "examples"})
 """Path options that unit names ignore: a result depends on the contents of these files, not on their location."""
-OUTPUTS: Mapping[str, tuple[Kind, int]] = {
-    "prepare": ("flow", FLOW_SCHEMA_VERSION),
-    "segment": ("masks", MASK_SCHEMA_VERSION),
-    "train": ("model", 1),
-    "adapt": ("model", 1),
-    "distill": ("model", 1),
+OUTPUTS: Mapping[str, Kind] = {
+    "prepare": "flow",
+    "segment": "masks",
+    "train": "model",
+    "adapt": "model",
+    "distill": "model",
 }
-"""The kind of output that each command writes, and the version of its format."""
+"""The kind of output that each command writes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,14 +38,8 @@ class Job(Generic[C]):
 
     def begin(self, root: str = "", kept_types: Sequence[tuple[str, str]] = ()) -> "Job[C]":
         """Creates the output folder, or checks that an existing one was made with the same options; returns the job."""
-        kind, version = OUTPUTS[self.command]
         output = Dataset.open(
-            self.output.url,
-            kind=kind,
-            values=self.values,
-            schema_version=version,
-            root=root,
-            kept_types=kept_types,
+            self.output.url, kind=OUTPUTS[self.command], values=self.values, root=root, kept_types=kept_types
         )
         chunk_images = getattr(self.config, "chunk_images", None)
         if chunk_images is not None and chunk_images != self.values["chunk_images"]:
@@ -56,10 +48,10 @@ class Job(Generic[C]):
 
     def check_output(self, root: str = "", unknown: Collection[str] = ()) -> None:
         """Raises GwmError if the output is not writable or was made with other options, apart from `unknown` ones."""
-        kind, version = OUTPUTS[self.command]
         check_writable(url := self.output.url)
         if begun := read_record(url):
-            begun.check_same(parse_record(encode_record(kind, self.values, version, root)), url, unknown)
+            new = parse_record(encode_record(OUTPUTS[self.command], self.values, root), url)
+            begun.check_same(new, url, unknown)
 
     def without(self, key: str) -> "Job[C]":
         """Returns a copy of the job in which option `key` is not recorded, so that a rerun may change it."""

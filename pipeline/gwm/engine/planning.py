@@ -1,19 +1,15 @@
 """Helpers that the flow job and the masks job share for splitting videos and archives into units of work."""
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from itertools import count, pairwise, zip_longest
 from typing import Any, TypeVar
-
-import numpy as np
 
 from gwm.common.console import counted
 from gwm.common.errors import NothingToDoError, UnitError
 from gwm.config import DecodeLimits, FrameSelection
 from gwm.engine.stage import failed
-from gwm.formats import ownership
-from gwm.formats.dataset import Dataset
-from gwm.formats.manifest import ShardEntry, checked_url, input_key, input_versions
+from gwm.formats.manifest import ShardEntry, input_key, input_versions
 from gwm.inputs.checksums import checksum
 from gwm.inputs.files import Contents, read_contents
 from gwm.inputs.kinds import Source
@@ -22,7 +18,7 @@ from gwm.inputs.sandbox import sandboxed
 from gwm.media.ffmpeg.index import SLOWEST_BYTES_PER_S, VideoIndex
 from gwm.media.runs import Numbers, continued
 from gwm.media.video import probe
-from gwm.resume.units import Failure, Input, Outcome, Settled, Status, Unit
+from gwm.resume.units import Failure, Outcome, Settled, Status, Unit
 
 T = TypeVar("T")
 U = TypeVar("U", bound=Unit)
@@ -47,47 +43,14 @@ def all_units(plans: Sequence[Plan[U]]) -> list[Unit]:
     return [*(unit for units, _, _ in plans for unit in units), *failed_units]
 
 
-def index_as_begun(
-    source: Source, decode: FrameSelection, output: Dataset, units: Callable[[VideoIndex], Iterable[str]]
-) -> VideoIndex:
-    """Returns a video's frame index (its frames' timestamps) at its true frame rate.
-
-    If the output keeps the frames of begun videos, and has some of this video's `units`, the index selects as they did.
-    """
-    index = sandboxed(decode, probe, source).at_rate(decode.frame_rate)
-    former = replace(index, selects_as_before=True)
-    if not output.record.settings.keeps_frames_of_begun_videos or np.array_equal(
-        index.selected(decode), former.selected(decode)
-    ):
-        return index
-    is_begun = any(output.is_done(unit) or output.is_quarantined(unit) for unit in units(former))
-    return former if is_begun else replace(index, is_retimed=True)
+def index_of(source: Source, decode: FrameSelection) -> VideoIndex:
+    """Returns a video's frame index (its frames' timestamps) at its true frame rate."""
+    return sandboxed(decode, probe, source).at_rate(decode.frame_rate)
 
 
 def revision(index: VideoIndex) -> tuple[str, ...]:
-    """Returns tags for a video's shard names, which tell them from those that older gwm versions gave other frames."""
-    return ("as shown",) * index.is_revised + ("retimed",) * index.is_retimed
-
-
-def remove_outdated(output: Dataset, video: Input, plans: Sequence[Plan[U]]) -> int:
-    """Deletes a video's results in which an older gwm numbered frames differently; returns the number of work units."""
-    if not video.is_unchecked:
-        return 0
-    is_revised = {unit.source: unit.is_revised for units, _, _ in plans for unit in units}
-    failures = [failure for _, own, _ in plans for failure in own]
-    planned = {unit.unit for unit in all_units(plans)}
-    others = [entry for entry in video.begun if entry.unit not in planned]
-    outdated = [
-        each for each in others if each.source in is_revised and (is_revised[each.source] or not each.is_done)
-    ]
-    output.remove(dict.fromkeys(entry.unit for entry in outdated))
-    unread = {entry.source for entry in others if entry.is_done} - is_revised.keys()
-    unchecked = [failure for failure in failures if failure.unit.source in unread]
-    for failure in unchecked:  # what is done of it stays, and the next run looks again
-        failure.is_passing = True
-    if not unchecked:
-        ownership.write_bytes(checked_url(output.url, video.name), b"\n", ownership.proven)
-    return len(outdated)
+    """Returns the tag in the shard names of a video that `is_revised`. Existing outputs have it, so it must stay."""
+    return ("as shown",) * index.is_revised
 
 
 def missing_end(stage: str, end: Unit, index: VideoIndex) -> list[Failure]:

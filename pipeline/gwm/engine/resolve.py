@@ -1,4 +1,4 @@
-"""Turns a config into a `Job`: absolute paths, devices, and the settings that an existing output keeps."""
+"""Turns a config into a `Job`: absolute paths, devices, and the options that an existing output keeps."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
@@ -16,7 +16,7 @@ from gwm.formats.model import Model, check_precision, with_shared_weights
 from gwm.formats.record import DatasetRecord
 from gwm.inputs.kinds import Source
 from gwm.io import config_paths, storage
-from gwm.media.value_range import check_old_range, value_range
+from gwm.media.value_range import value_range
 from gwm.resume.moves import with_moved_files
 
 Config = TypeVar(
@@ -46,7 +46,7 @@ def resolve(
     config = with_original_decoding(config, sources, existing)
     values = {**result_values(config), **(contents or {})}
     if existing is not None:
-        values = with_moved_files(existing.without_implied(values), existing)
+        values = with_moved_files(values, existing)
     return Job(
         command=command,
         config=config_paths.with_absolute_paths(with_devices(config) if has_network else config),
@@ -66,13 +66,6 @@ def with_original_decoding(
     if isinstance(config, TrainConfig):  # it reads flow shards, and decodes no input
         return config
     decode: Any = existing.decode_options(config.decode) if existing else config.decode
-    if existing and existing.settings.recomputes_tiffs and not decode.value_range:
-        check_old_range(
-            sources,
-            decode,
-            existing.value_range,
-            of_all_formats=existing.settings.rechecks_range_of_all_formats,
-        )
     if not decode.value_range and (
         found := existing.value_range if existing else value_range(sources, decode)
     ):

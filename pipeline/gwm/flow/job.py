@@ -79,7 +79,7 @@ def _even_sampling_px(config: PrepareConfig, videos: JobInputs, existing: Datase
     if config.decode.spread_frames is None:
         return 0
     if existing:
-        return existing.settings.even_sampling_px
+        return existing.number("even_sampling_px")
     return CHEAP_DECODING_PX // max(1, videos.num_videos())
 
 

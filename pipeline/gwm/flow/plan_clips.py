@@ -21,10 +21,9 @@ from gwm.engine.planning import (
     clip_spans,
     frames_as_begun,
     in_runs,
-    index_as_begun,
+    index_of,
     missing_end,
     opened,
-    remove_outdated,
     revision,
     spread,
     whole_unit,
@@ -93,11 +92,8 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
             plans = self._plan_archive(source, whole, unit.begun)
         else:
             plans = [attempted(self.name(), whole, partial(self._plan_video, source))]
-        num_removed = remove_outdated(self._output, unit, plans)
-        # Removed clips give their share of the budget back.
-        max_units = None if unit.max_units is None else unit.max_units + num_removed
         is_sampled = self._config.decode.spread_frames is not None
-        return in_runs(self.name(), whole, plans, unit.settled, max_units, is_ordered=is_sampled)
+        return in_runs(self.name(), whole, plans, unit.settled, unit.max_units, is_ordered=is_sampled)
 
     def _unit_id(self, source: Source, *part: str | int) -> str:
         """Returns the id of a part of a video, which depends on the file's name and size, and the job's options."""
@@ -115,15 +111,9 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
 
     def _plan_video(self, source: Source) -> Plan[Clip]:
         """Indexes a video; returns all its clips, a failure if frames are missing, and each frame's keyframe."""
-        decode = self._config.decode
-
-        def clip_ids(index: VideoIndex) -> Iterator[str]:
-            spans = clip_spans(len(index.selected(decode)), decode.clip_frames)
-            return (self._unit_id(source, *span, *revision(index)) for span in spans)
-
-        index = index_as_begun(source, decode, self._output, clip_ids)
+        index = index_of(source, self._config.decode)
         clips = list(self._clips(source, index))
-        clips[0].notes = [*index.notes, *self._roi.check_video(source.name, index, self._output)]
+        clips[0].notes = [*index.notes, *self._roi.check_video(source.name, index)]
         end = Unit(unit=self._unit_id(source, "end", *revision(index)), source=source.name)
         return clips, missing_end(self.name(), end, index), keyframes_before(index)
 
@@ -147,7 +137,6 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
             numbers = selected[positions]
             return {
                 "unit": self._unit_id(source, *id_parts, *revision(index)),
-                "is_revised": index.is_revised,
                 "source": source.name,
                 "frame_index": numbers.tolist(),
                 "pts_s": index.stamps_s[numbers].tolist(),
@@ -185,10 +174,9 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
         They are spread evenly if the video is cheap to decode, and otherwise lie near its keyframes.
         """
         decode = self._config.decode
-        settings = self._output.record.settings
         clips = chain.from_iterable(spread(clips_of_pass) for clips_of_pass in passes(len(selected), decode))
         num_pixels = int(selected[-1] - selected[0] + 1) * index.height_px * index.width_px
-        if not settings.samples_keyframes or num_pixels <= settings.even_sampling_px:
+        if num_pixels <= self._output.record.number("even_sampling_px"):
             background = anchor_positions(len(selected), BACKGROUND_FRAMES)
             return ((sampled, background) for sampled in clips)
         gops = Gops(keyframes_before(index)[selected])

@@ -24,7 +24,7 @@ from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.model import Model, fresh_segmenter
 from gwm.io import storage
-from gwm_model.config import CONFIG_FILE, SegmenterConfig
+from gwm_model.config import CONFIG_FILE, WEIGHTS_FILE, SegmenterConfig
 from gwm_model.networks.backbone import Backbone
 from gwm_model.networks.segmenter import Segmenter
 
@@ -111,8 +111,8 @@ def segmenter_of(output: str, checkpoint: Checkpoint) -> Segmenter:
         segmenter = Model.open(initial).segmenter()
     elif record.text("initial_model_sha256"):
         raise GwmError(
-            f"The training in {output} is unfinished, and its checkpoints lack the backbone of its initial_model: run "
-            "the same gwm train command again."
+            f"The training in {output} is unfinished, and its checkpoints lack the backbone of its initial_model: "
+            f"copy that model's {CONFIG_FILE} and {WEIGHTS_FILE} to {initial}."
         )
     else:
         values = {key: value for key, value in record.section("segmenter").items() if value is not None}
@@ -160,8 +160,6 @@ def from_bytes(content: bytes, segmenter: Module, optimizer: torch.optim.Optimiz
         raise GwmError(
             f"The checkpoint belongs to another network: only one of the two has {min(differing)}."
         )
-    if (name := "head.validation_probes.centre") in weights:  # earlier versions had one for all probes
-        weights[name] = weights[name].expand_as(weights["head.validation_probes.weight"])
     segmenter.load_state_dict(weights, strict=False)  # a frozen backbone is not in it
     optimizer.load_state_dict({"state": moments, "param_groups": optimizer.state_dict()["param_groups"]})
     return TrainingState(**json.loads(_header(content)["__metadata__"]["state"]))

@@ -5,7 +5,6 @@
 <url>/quarantine/<unit>.json    one per failed unit, with the reason
 <url>/skipped/<unit>.parquet    one without rows for each unit that had nothing to compute
 <url>/ledger/*.parquet          the manifest: an index of these three folders, so that a rerun need not read them
-<url>/ledger/checked/<hash>     in outputs of earlier versions: one per video whose frame numbering is up to date
 <url>/chunk-sizes/<number>      one per additional chunk_images value with which the job was resumed
 
 Ray Data can resume a job itself, but it counts an input as done when its first row is written. If a stage splits
@@ -101,7 +100,6 @@ class Dataset:
         *,
         kind: Kind,
         values: Mapping[str, Scalar],
-        schema_version: int,
         root: str = "",
         kept_types: Sequence[tuple[str, str]] = (),
     ) -> "Dataset":
@@ -111,8 +109,8 @@ class Dataset:
         naming the differences, if the dataset was made with other values.
         """
         check_writable(url)
-        encoded = encode_record(kind, values, schema_version, root, kept_types)
-        found = new = parse_record(encoded)
+        encoded = encode_record(kind, values, root, kept_types)
+        found = new = parse_record(encoded, url)
         if not ownership.create_file(storage.absolute(url), ownership.RECORD, encoded):
             found = read_record(url) or new
         found.check_same(new, url)

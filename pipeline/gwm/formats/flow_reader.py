@@ -282,15 +282,14 @@ def flow_as_begun(output: str, flow: FlowDataset) -> FlowDataset | None:
     """
     if (recorded := storage.read_if_present(storage.join(output, FLOW_FILE))) is None:
         return None
-    named = storage.read_if_present(storage.join(output, UNITS_FILE))  # an early version kept only the digest
-    own = flow if named is None else _named_shards(flow, named)
+    own = _named_shards(flow, storage.read_bytes(storage.join(output, UNITS_FILE)))
     _check_flow(output, own, recorded)
     if added := flow.num_frames - own.num_frames:
         say(
             f"gwm: {added:,} frames were added to the flow after this training began, and are left out: to train on "
             f"them too, train into another output with initial_model={output}."
         )
-    return None if named is None else own
+    return own
 
 
 def _named_shards(flow: FlowDataset, lines: bytes) -> FlowDataset:

@@ -35,7 +35,7 @@ from gwm.inputs.kinds import ARCHIVE_SUFFIXES, KINDS, Source, suffix_of
 from gwm.io import storage
 from gwm.io.listing import in_order
 
-FOLDER, CHECKED = "ledger", "checked"
+FOLDER = "ledger"
 READERS = 16
 FOOTER_BYTES = 2**16
 """The size of the first read from the end of a shard, which covers the footer of most shards."""
@@ -405,16 +405,6 @@ def delete_parts(parts: Iterable[str]) -> None:
     """Deletes these parts of a manifest, but no file that a user has put among them."""
     own = (url for url in parts if re.fullmatch(MANIFEST_PART, posixpath.basename(url)))
     ownership.delete_all(own, ownership.proven)
-
-
-def checked_url(url: str, name: str) -> str:
-    """Returns the URL of the marker file saying that an older gwm's frame numbers for a video or archive still hold."""
-    return storage.join(url, FOLDER, CHECKED, name_digest(name).hex())
-
-
-def checked_urls(url: str) -> set[str]:
-    """Returns the URLs of the marker files of all videos and archives whose frame numbering was verified."""
-    return {*storage.list_folder(storage.join(url, FOLDER, CHECKED))}
 
 
 class PartWriter:

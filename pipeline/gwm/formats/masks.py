@@ -139,8 +139,6 @@ def with_input_columns(
     table: pa.Table, inputs: Sequence[Source], archive: str | None, output: Dataset
 ) -> pa.Table:
     """Adds each row's input key, archive position and `keep_columns` to a mask table, for joins with user data."""
-    if not output.record.settings.writes_keys:
-        return table
     members = (member_at(source.url) if archive else None for source in inputs)
     columns = {
         KEY: pa.array([source.name if source.key is None else source.key for source in inputs], pa.string()),
@@ -162,8 +160,6 @@ def with_times_and_boxes(
     table: pa.Table, pts_s: Sequence[float], output: Dataset, masks: Sequence[MaskRow] = ()
 ) -> pa.Table:
     """Adds columns with the frames' timestamps, if any, and the boxes of masks and of the objects in `masks`."""
-    if not output.record.settings.writes_times:
-        return table
     times = pa.array(pts_s, pa.float64()) if pts_s else pa.nulls(len(table), pa.float64())
     rows = masks or mask_rows(table)
     boxes = [stored_box(tight_box(row.mask_rle, row.size_px)) if row.mask_rle else None for row in rows]

@@ -142,11 +142,11 @@ class Model:
         """The number of tiles with which the model's objects are found, unless the user gives another."""
         return self.predictor.calibration.tiles
 
-    def downscaler(self, refine: RefineConfig, tiles: int, *, as_frames: bool = False) -> Downscaler:
+    def downscaler(self, refine: RefineConfig, tiles: int) -> Downscaler:
         """Returns what resizes still images for this model, without loading its network."""
         if own_scale := self.capabilities.own_scale:
             return self.capabilities.own_resizer(own_scale.zoomed(self.scale * tile_zoom(tiles)).side_px)
-        return Downscaler.of(self.inputs, refine, tiles, as_frames=as_frames)
+        return Downscaler.of(self.inputs, refine, tiles)
 
     def segmenter(self, device: str = "cpu") -> "Segmenter":
         """Returns the shared segmenter, moved to `device`. Callers that train it further must copy it."""

@@ -287,7 +287,7 @@ def single_image_fields(*, classes: bool) -> list[pa.Field]:
 def columns_to_read(output: Dataset | None) -> list[str]:
     """Returns the names that the objects' columns have in an output's shards, which may lack some of them."""
     names = [*OBJECT_COLUMNS, _CONFIDENCE_COLUMN]
-    if output is not None and output.record.settings.writes_times:
+    if output is not None:
         names.append(own_column(output, _BOX_COLUMN))
     if output is not None and output.record.classes:
         names += CLASS_COLUMNS

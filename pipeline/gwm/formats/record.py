@@ -10,29 +10,20 @@ from gwm.common.errors import GwmError, parsing
 from gwm.common.fingerprint import Scalar, digest
 from gwm.config import DecodeLimits
 from gwm.formats import ownership
-from gwm.formats.settings import (
-    DISTILLATION_KEY,
-    PROBE_KEY,
-    TRAINING_KEYS,
-    OutputSettings,
-    keys_of_new_output,
-    settings_of,
-)
-from gwm.formats.settings import Kind as Kind
-from gwm.inputs.archives import ALL_FIELDS
+from gwm.formats.migrate import FORMAT_VERSION, migrated
 from gwm.io import storage
 from gwm_model.detector.objects import Category
 
 FILE = ownership.RECORD
 
 Limits = TypeVar("Limits", bound=DecodeLimits)
-Naming = Literal["full", "stem", "released"]
-"""The naming scheme of user-facing files: `full` as in `names.file_url`, `stem` without the image's suffix, and
-`released` for older datasets that record none, in which `a.png` and `a.png.jpg` share a file."""
+Kind = Literal["flow", "masks", "model"]
+Naming = Literal["full", "stem"]
+"""The naming scheme of user-facing files: `full` as in `names.file_url`, and `stem` without the image's suffix."""
 
 MASK_METHOD = 9
-"""The version of the masking method, stored in shard metadata and dataset.json; 1 if none is stored. It rises when the
-masks of the same model and options change, so that a rerun can warn that its output mixes two methods."""
+"""The version of the masking method, stored in shard metadata and dataset.json. It rises when the masks of the same
+model and options change, so that a rerun can warn that its output mixes two methods."""
 OWN_NETWORK_KEY = "flow_network_sha256"
 """The key under which flow records the digest of a user's network."""
 IN_WORDS = {
@@ -58,24 +49,15 @@ class DatasetRecord:
     """The content of dataset.json: an output's kind and the options that made it. Defaults are for a new output."""
 
     kind: str = ""
-    schema_version: int | None = None
+    schema_version: int = FORMAT_VERSION
     fingerprint: str = ""
     values: Mapping[str, Scalar] = field(default_factory=dict, hash=False)
     """All options that affect the result, by dotted key: the first run's `Job.values`."""
     root: str = ""
     naming: Naming = "full"
-    keeps_names_apart: bool = True
-    """Whether the files of inputs from outside the root have had folders of their own from the start."""
     method: int = MASK_METHOD
-    is_older_training: bool = False
-    """For the output of a training: whether it began with an older method."""
-    predates_probes: bool = False
-    """For the output of a training: whether that method had neither a linear probe nor held-out videos."""
-    is_older_distillation: bool = False
-    """For the output of a distillation: whether its temporary files are those of an older method."""
     kept_types: tuple[tuple[str, str], ...] = ()
     """The masks' `keep_columns`, each with its Arrow type."""
-    settings: OutputSettings = field(default_factory=OutputSettings)
     frames_as_stills: bool = False
     """Whether video frames are segmented as still images are, so that the instance head finds their objects."""
     class_name: str = ""
@@ -95,12 +77,17 @@ class DatasetRecord:
     value_range: tuple[float, ...] = ()
     flow_gaps: tuple[int, ...] = ()
 
+    @property
+    def is_closed(self) -> bool:
+        """Whether the output has another format than today's, so that it can only be read."""
+        return self.schema_version != FORMAT_VERSION
+
     def text(self, option: str) -> str | None:
         """Returns an option's value in dataset.json if it is a string, else None."""
         return value if isinstance(value := self.values.get(option), str) else None
 
     def number(self, option: str) -> int:
-        """Returns an option's recorded integer or boolean value, or 0 if there is none, as in older outputs."""
+        """Returns an option's recorded integer or boolean value, or 0 if there is none."""
         return value if isinstance(value := self.values.get(option), int) else 0
 
     def section(self, name: str) -> dict[str, Any]:
@@ -115,41 +102,21 @@ class DatasetRecord:
 
     def list_options(self, limits: Limits) -> Limits:
         """Returns `limits` with unset options for listing inputs, such as `url_column`, taken from dataset.json."""
-        limits = replace(limits, tiff_axes=limits.tiff_axes or self.text("decode.tiff_axes"))
-        columns = {
-            name: getattr(limits, name) or self.text(f"decode.{name}")
-            for name in ("url_column", "clip_column")
+        names = ("tiff_axes", "url_column", "clip_column")
+        values: dict[str, Any] = {
+            name: getattr(limits, name) or self.text(f"decode.{name}") for name in names
         }
-        if self.settings.reads_layouts:
-            return replace(limits, **columns)  # type: ignore[arg-type]
-        return replace(limits, url_column=columns["url_column"], clip_column="none", read_annotations=True)
-
-    def recorded_list_options(self, limits: Limits) -> Limits:
-        """Returns `list_options` without the values that the settings imply, which are no part of a job's options."""
-        return self.list_options(limits) if self.settings.reads_layouts else limits
+        return replace(limits, **values)
 
     def decode_options(self, limits: Limits) -> Limits:
         """Returns `limits` with all unset options for reading inputs as the output's first run had them."""
-        tar_field = ALL_FIELDS if self.settings.reads_all_tar_fields else self.text("decode.tar_field")
-        limits = replace(limits, tar_field=limits.tar_field or tar_field)
-        if not self.settings.skips_noai_by_default:
-            limits = replace(limits, skip_noai=bool(limits.skip_noai))
-        return self.recorded_list_options(limits)
-
-    def without_implied(self, values: Mapping[str, Scalar]) -> dict[str, Scalar]:
-        """Returns a job's values without those that `decode_options` took from the settings, which are not recorded."""
-        is_implied = self.settings.reads_all_tar_fields and values.get("decode.tar_field") == ALL_FIELDS
-        return _without(values, ["decode.tar_field"] if is_implied else [])
+        return replace(self.list_options(limits), tar_field=limits.tar_field or self.text("decode.tar_field"))
 
     def check_same(self, new: "DatasetRecord", url: str, unknown: Collection[str] = ()) -> None:
-        """Raises GwmError if `new` differs from this dataset.json in kind, schema or options: it cannot resume."""
+        """Raises GwmError if `new` differs from this dataset.json in kind, format or options: it cannot resume."""
         if self.kind != new.kind:
             raise GwmError(f"{url} holds a {self.kind} dataset already: choose another output.")
-        if self.schema_version != new.schema_version:
-            raise GwmError(
-                f"{url} was written by another version of gwm (schema {self.schema_version}, "
-                f"this one writes {new.schema_version}): choose another output."
-            )
+        self.check_not_closed(url)
         ignored = INPUTS if new.root else ()
         expected = {**new.values, **{key: self.values.get(key) for key in unknown}}
         differences = _differences(_without(self.values, ignored), _without(expected, ignored))
@@ -157,53 +124,59 @@ class DatasetRecord:
             made = " and ".join(differences[:MAX_DIFFERENCES])
             raise GwmError(f"{url} was made {made}: choose another output, or use the original options.")
 
+    def check_not_closed(self, url: str, option: str = "") -> None:
+        """Raises GwmError if the output is closed; `option` is as in `closed_error`."""
+        if self.schema_version > FORMAT_VERSION:
+            raise GwmError(
+                f"{without_secrets(url)} was made by a later gwm: upgrade gwm, or choose a new output."
+            )
+        if self.is_closed:
+            raise closed_error(url, option)
+
+
+def closed_error(url: str, option: str = "") -> GwmError:
+    """Returns the refusal to write into a closed output. With `option`, a new output starts from its model."""
+    reuse = f", and add {option} to keep what it has learned" if option else ""
+    return GwmError(
+        without_secrets(
+            f"{url} was made by an earlier gwm and stays readable, but cannot be continued: choose a new output{reuse}."
+        )
+    )
+
 
 def encode_record(
-    kind: Kind,
-    values: Mapping[str, Scalar],
-    schema_version: int,
-    root: str,
-    kept_types: Sequence[tuple[str, str]] = (),
+    kind: Kind, values: Mapping[str, Scalar], root: str, kept_types: Sequence[tuple[str, str]] = ()
 ) -> bytes:
     """Returns the content of dataset.json for a new output."""
     content: dict[str, object] = {
         "kind": kind,
-        "schema_version": schema_version,
+        "schema_version": FORMAT_VERSION,
         "fingerprint": digest(_without(values, INPUTS if root else ())),
         "config": {**values},
         "root": root,
-        "names": "stem" if "names" in values else "full",
-        **keys_of_new_output(kind),
     }
     if kind != "model":
         content["shared"] = False
     if kind == "masks":
         content["method"] = MASK_METHOD
-        content["names_apart"] = True
     if kind == "masks" and kept_types:
         content["kept_types"] = [*kept_types]
     return (json.dumps(content, indent=1, sort_keys=True) + "\n").encode()
 
 
-def parse_record(encoded: bytes) -> DatasetRecord:
-    """Parses a dataset.json that any version of gwm wrote."""
-    found = json.loads(encoded)
+def parse_record(encoded: bytes, output: str) -> DatasetRecord:
+    """Parses an output's dataset.json, whichever version of gwm wrote it."""
+    found = migrated(json.loads(encoded), output)
     values = {**found["config"]}
-    is_model = found["kind"] == "model"
     return DatasetRecord(
         kind=found["kind"].strip(),
-        schema_version=found.get("schema_version"),
+        schema_version=int(found.get("schema_version", 0)),
         fingerprint=found.get("fingerprint", ""),
         values=values,
         root=str(found.get("root", "")),
-        naming=found.get("names", "released"),
-        keeps_names_apart=bool(found.get("names_apart")),
-        method=found.get("method", 1),
-        is_older_training=is_model and not all(found.get(key) for key in TRAINING_KEYS),
-        predates_probes=is_model and not found.get(PROBE_KEY),
-        is_older_distillation=is_model and not found.get(DISTILLATION_KEY),
+        naming="stem" if "names" in values else "full",
+        method=found.get("method", MASK_METHOD),
         kept_types=tuple((name, kind) for name, kind in found.get("kept_types", ())),
-        settings=settings_of(found),
         frames_as_stills=bool(values.get("frames_as_stills")),
         class_name=str(values.get("class_name", "")),
         classes=tuple(Category(*pair) for pair in json.loads(values.get("model_classes", "[]"))),
@@ -221,13 +194,15 @@ def read_record(output: str) -> DatasetRecord | None:
     """Reads an output's dataset.json. Returns None if there is none, and raises GwmError if it is damaged."""
     url = storage.join(storage.absolute(output), FILE)
     with parsing(url, "if it is a file of yours, move it away or choose another output"):
-        return None if (content := storage.read_if_present(url)) is None else parse_record(content)
+        return None if (content := storage.read_if_present(url)) is None else parse_record(content, output)
 
 
 def update_record(output: str, values: Mapping[str, Scalar], **fields: Scalar) -> None:
     """Rewrites an output's dataset.json, as when its inputs have moved or its training was extended."""
     url = storage.join(storage.absolute(output), FILE)
-    content = storage.read_json(url) | {"config": {**values}, **fields}
+    stored = storage.read_bytes(url)
+    parse_record(stored, output).check_not_closed(output)
+    content = migrated(json.loads(stored), output) | {"config": {**values}, **fields}
     content["fingerprint"] = digest(_without(values, INPUTS if content.get("root") else ()))
     ownership.write_bytes(
         url, (json.dumps(content, indent=1, sort_keys=True) + "\n").encode(), ownership.proven

@@ -284,8 +284,7 @@ def read_contents(
         joins = bool(index.images) and (frames or (frames is None and not has_videos))
         if joins and at_most is not None:
             index = reader.index(keep_columns, None, wanted)
-        if not archive.has_all_resolutions:
-            _keep_one_resolution(index)
+        _keep_one_resolution(index)
         index.notes += index.field_notes(_join_frames(index, frames) if joins else ())
         index.entries = [*_with_stacks(reader, index, limits.tiff_axes)]
         of_partitions = (

@@ -96,8 +96,6 @@ class Source:
     """The start and end in seconds of the clip that a list row selects; NaN if they cannot be parsed."""
     metadata: tuple[str, ...] = ()
     """For an archive, the URLs of the metadata files in and above its folder, nearest first."""
-    has_all_resolutions: bool = False
-    """Whether an archive's sequences are read in each of their resolutions, as earlier versions did."""
 
 
 class Member(NamedTuple):

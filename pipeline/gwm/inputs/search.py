@@ -135,8 +135,6 @@ class Search:
     archives: bool = False
     keep_columns: Sequence[str] = ()
     limits: DecodeLimits
-    all_resolutions: bool = False
-    """Whether a sequence that DAVIS's layout has in several resolutions is read in each."""
     other_resolutions: dict[str, str] = field(default_factory=dict)
     """The folders of resolutions that were skipped, each with the one that is read instead."""
     metadata: dict[str, File] = field(default_factory=dict)
@@ -166,7 +164,7 @@ class Search:
         if searched is not None:
             folder, pattern = searched
             pages = self._matching(folder, pattern)
-            if not (self.all_resolutions or RESOLUTION.search(pattern)):
+            if not RESOLUTION.search(pattern):
                 pages = self._in_one_resolution(pages)
             found = self._group(pages, folder, takes_all=SIDE_FILES.search(pattern) is not None)
             for source in self._described(found, folder, is_listed=not literal_start(pattern)):

@@ -72,7 +72,6 @@ def find_images(
     keep_columns: Sequence[str] = (),
     trust_lists: bool | None = None,
     limits: DecodeLimits | None = None,
-    all_resolutions: bool = False,
     stills: bool = True,
 ) -> Iterator[Source]:
     """Yields the video files, folders of frames and, with `stills`, still images that `images=` names.
@@ -83,14 +82,12 @@ def find_images(
     With `archives`, each tar, zip and Parquet file with embedded files is a source too, and is not opened. List files
     in a folder count only if it has no other inputs, since they otherwise describe those. `limits` is the config's
     `decode` section, which says how lists are read; without it, `trust_lists` does. A sequence that DAVIS's layout has
-    in several resolutions is taken in the lowest, unless `all_resolutions` is set.
+    in several resolutions is taken in the lowest.
 
     Names are relative to `root` if given, else to the input's folder. Raises GwmError if no input is found.
     """
     limits = limits or DecodeLimits(trust_lists=trust_lists)
-    search = Search(
-        images=stills, frames=frames, archives=archives, limits=limits, all_resolutions=all_resolutions
-    )
+    search = Search(images=stills, frames=frames, archives=archives, limits=limits)
     return sources_in(find_inputs(spec, root, replace(search, keep_columns=keep_columns)))
 
 
@@ -103,10 +100,7 @@ def find_inputs(spec: str, root: str | None, search: Search) -> Iterator[Found]:
         if isinstance(source, StillImages):
             yield _all_named_from(other_root, source)
             continue
-        named = _escaped(_named_from(other_root, source) if other_root else source)
-        if search.all_resolutions and named.kind == "archive":
-            named = replace(named, has_all_resolutions=True)
-        yield named
+        yield _escaped(_named_from(other_root, source) if other_root else source)
     if source is None:
         left_out, images = search.left_out_in_words(), search.images
         what = "image or video" if images else "video"

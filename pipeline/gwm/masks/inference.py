@@ -45,7 +45,6 @@ from gwm_model.images import Downscaled, Image, as_pixels, resize_map
 from gwm_model.inference.postprocess import NetworkOutput, postprocess, region_labels
 from gwm_model.inference.predictor import Predictor, VideoPredictor
 from gwm_model.inference.video_decision import VideoDecision
-from gwm_model.networks.precision import precision_on
 from gwm_model.postprocessing.matting import soft_edges
 
 PASSES_PER_IMAGE = 2.3
@@ -61,21 +60,14 @@ FALLBACK_MODEL_WARNING = (
 
 
 def predictor_of(job: Job[SegmentConfig], device: str, num_threads: int) -> Predictor:
-    """Loads the job's model onto a worker's device.
-
-    An older output keeps its precision and its way of resizing still images, so that all its masks are made alike.
-    """
+    """Loads the job's model onto a worker's device."""
     config = job.config
     model = job.model
     output = job.output
     if model is None:
         raise ValueError("segmenting needs a model")
     set_up_torch(num_threads, device)
-    if config.precision == "auto" and not output.record.settings.allows_int8:
-        config = replace(config, precision=precision_on(device, "auto"))  # float32 or bfloat16
-    predictor = open_predictor(config, model, device).with_options(
-        with_instances=config.write_objects, stills_as_frames=output.record.settings.prepares_stills_as_frames
-    )
+    predictor = open_predictor(config, model, device).with_options(with_instances=config.write_objects)
     is_trained_here = model.url == storage.join(output.url, "model")
     if is_trained_here and tuple(config.input_scales) == (1.0,):
         # Training has already run the network on some of these images, at that one scale.

@@ -172,14 +172,13 @@ class ChunkLoader:
     def _still_options(self) -> dict[str, Any]:
         """Returns the arguments with which a chunk's images or frames are read as still images."""
         config = self._config
-        as_frames = self._job.output.record.settings.prepares_stills_as_frames
         tiles = int(config.tiles or 1)
-        downscaler = self._model.downscaler(config.refine, tiles, as_frames=as_frames)
+        downscaler = self._model.downscaler(config.refine, tiles)
         return {
             "limits": config.decode,
             "downscaler": downscaler,
             "num_threads": self.num_threads,
-            "with_alpha": config.write_alpha and not as_frames,
+            "with_alpha": config.write_alpha,
         }
 
     def _load_window(self, chunk: VideoChunk, spec: FrameSpec) -> dict[int, LoadedImages | UnitError]:

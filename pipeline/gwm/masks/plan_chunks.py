@@ -19,10 +19,9 @@ from gwm.engine.planning import (
     clip_spans,
     frames_as_begun,
     in_runs,
-    index_as_begun,
+    index_of,
     missing_end,
     opened,
-    remove_outdated,
     revision,
     whole_unit,
 )
@@ -33,7 +32,7 @@ from gwm.formats.manifest import ShardEntry, input_key, input_versions, write_pa
 from gwm.formats.names import cutout_url, delete_image_files, delete_video, overlay_url
 from gwm.inputs.checksums import UNKNOWN
 from gwm.inputs.files import Contents, with_size
-from gwm.inputs.kinds import TIFF_SUFFIXES, Source, suffix_of
+from gwm.inputs.kinds import Source
 from gwm.inputs.layouts import frames_by_video
 from gwm.inputs.metadata_files import described_members
 from gwm.masks.chunks import Chunk, ImageChunk, VideoChunk
@@ -44,8 +43,6 @@ from gwm.resume.corrections import corrected_shard
 from gwm.resume.units import Input, Unit
 from gwm.roi import RegionsOfInterest
 
-WHOLE_VIDEO = 2**31
-"""The chunk size, covering a whole video, that earlier versions used when tracking objects."""
 IMAGES_PER_SEEK_COST = 4
 """A worker reads this many times an archive's `seek_cost` in images at a stretch, so that seeking costs little."""
 
@@ -84,26 +81,17 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
         source = with_size(unit.sources[0])
         whole = whole_unit(input_unit([source], self._fingerprint), source)
         plans = self._plans_as_begun(source, whole, unit.begun)
-        remove_outdated(self._output, unit, plans)
         if source.kind == "archive" and self._output.record.kept_types:
             outdated = [entry for entry in unit.begun if entry.versions != whole.versions]
             self._update_kept_columns(outdated, plans, whole.versions)
             self._remove_renamed_members(outdated, plans)
 
-        settled = unit.settled
-        unfinished = [chunk for chunk in _chunks_in(plans) if chunk.unit not in settled]
-        if any(isinstance(chunk, VideoChunk) and chunk.chunk_images == WHOLE_VIDEO for chunk in unfinished):
-            # A whole video would not fit into memory, so the input starts again in smaller chunks.
-            self._output.remove(dict.fromkeys(entry.unit for entry in unit.begun))
-            settled = {}
-            plans = self._plans_as_begun(source, whole, begun=())
-
         for chunks in _chunks_by_video(plans):
-            if any(chunk.unit not in settled for chunk in chunks):
+            if any(chunk.unit not in unit.settled for chunk in chunks):
                 self._delete_overlays(chunks[0].inputs[0])
                 if self._config.fast_path:
                     self._assign_camera_networks(chunks, whole.keys)
-        yield from in_runs(self.name(), whole, plans, settled)
+        yield from in_runs(self.name(), whole, plans, unit.settled)
 
     def _update_kept_columns(
         self, outdated: Sequence[ShardEntry], plans: Sequence[Plan[Chunk]], versions: bytes
@@ -207,14 +195,10 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
     ) -> list[Plan[Chunk]]:
         """Splits an archive's still images into chunks; returns a plan for each run of chunks that one worker reads."""
         images = [member for member in contents.members if member.kind == "image"]
-        has_stacks = any(
-            member.kind == "video" and suffix_of(member.url) in TIFF_SUFFIXES for member in contents.members
-        )
-        chunks: list[Chunk] = []
-        for start in range(0, len(images), chunk_images):
-            chunk = self._image_chunk(images[start : start + chunk_images], archive.name, archive.name)
-            chunk.is_revised = has_stacks  # earlier versions had their first pages among the still images
-            chunks.append(chunk)
+        chunks: list[Chunk] = [
+            self._image_chunk(images[start : start + chunk_images], archive.name, archive.name)
+            for start in range(0, len(images), chunk_images)
+        ]
         run_images = max(RUN_FRAMES, IMAGES_PER_SEEK_COST * contents.seek_cost)
         run_chunks = min(MOST_UNITS, 1 + run_images // chunk_images)
         runs = [chunks[start : start + run_chunks] for start in range(0, len(chunks), run_chunks)]
@@ -222,7 +206,7 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
 
     def _plan_video(self, source: Source, config: SegmentConfig, archive: str | None = None) -> Plan[Chunk]:
         """Indexes a video; returns all its chunks, a failure if frames are missing, and each frame's keyframe."""
-        index = index_of(self._job, source)
+        index = index_of(source, config.decode)
         check_size(source, index.height_px, index.width_px, config.decode)
         selected = index.selected(config.decode)
         if not len(selected):
@@ -254,11 +238,10 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
                     width_px=index.width_px,
                     inputs=[source],
                     archive=archive,
-                    is_revised=index.is_revised,
                     as_stills=self._output.record.frames_as_stills,
                 )
             )
-        chunks[0].notes = [*index.notes, *self._roi.check_video(source.name, index, self._output)]
+        chunks[0].notes = [*index.notes, *self._roi.check_video(source.name, index)]
         end = Unit(unit=unit_id(video, "end"), source=source.name)
         return chunks, missing_end(self.name(), end, index), keyframes_before(index)
 
@@ -309,19 +292,6 @@ def input_unit(sources: Sequence[Source], fingerprint: str) -> str:
     return unit_id(fingerprint, kind, *(source.name for source in sources), *sizes)
 
 
-def index_of(job: Job[SegmentConfig], source: Source) -> VideoIndex:
-    """Returns a video's frame index, with the same timestamps and frame selection as its existing masks."""
-
-    def possible_chunk_ids(index: VideoIndex) -> Iterator[str]:
-        video = numbered_unit(input_unit([with_size(source)], job.unit_fingerprint), index)
-        num_frames = len(index.selected(job.config.decode))
-        for size in chunk_sizes(job):
-            config = replace(job.config, chunk_images=size)
-            yield from (unit for unit, _, _ in chunk_units(video, num_frames, config))
-
-    return index_as_begun(source, job.config.decode, job.output, possible_chunk_ids)
-
-
 def numbered_unit(video: str, index: VideoIndex) -> str:
     """Returns a video's id, combined with the revision (if any) of the way in which its frames are numbered."""
     return unit_id(video, *revision(index)) if revision(index) else video
@@ -334,8 +304,6 @@ def chunk_sizes(job: Job[SegmentConfig]) -> Iterator[int]:
     first = int(job.values.get("chunk_images") or current)
     recorded = {first, *job.output.added_chunk_sizes()}
     yield from sorted(recorded - {current})
-    if job.config.write_objects and not job.output.record.settings.writes_times:
-        yield WHOLE_VIDEO
 
 
 def chunk_units(video: str, num_frames: int, config: SegmentConfig) -> list[tuple[str, int, int]]:

@@ -83,7 +83,7 @@ class WriteMaskShard(LastStage[MaskedChunk]):
             "classes": bool(self.output.record.classes),
             "appearances": has_objects and model is not None and model.capabilities.describes_objects,
             "alpha": self._config.write_alpha,
-            "scores": self.output.record.settings.writes_object_scores,
+            "scores": True,
         }
 
     def _metadata(self, chunk: Chunk, masks: Sequence[MaskRow]) -> dict[bytes, bytes]:
@@ -93,6 +93,6 @@ class WriteMaskShard(LastStage[MaskedChunk]):
         if has_key_per_image:
             keys = with_errors(keys, [bool(mask.error) for mask in masks])
         metadata = shard_metadata(keys, chunk.video_units, chunk.versions)
-        if isinstance(chunk, VideoChunk) and chunk.clock and self.output.record.settings.writes_times:
+        if isinstance(chunk, VideoChunk) and chunk.clock:
             metadata |= chunk.clock.as_metadata()
         return metadata

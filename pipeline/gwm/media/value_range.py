@@ -14,7 +14,7 @@ from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
 from gwm.inputs.files import READ_AT_ONCE, open_input, shown
 from gwm.inputs.image_files import image_bytes, max_pixels_here, tiff_axes_here
-from gwm.inputs.kinds import TIFF_SUFFIXES, Source, is_web, member_at, suffix_of
+from gwm.inputs.kinds import Source, is_web, member_at, suffix_of
 from gwm.inputs.sandbox import each_sandboxed, sandboxed
 from gwm.inputs.search import LISTING_LIMITS
 from gwm.inputs.sources import Spread, frame_urls, unpacked
@@ -45,8 +45,6 @@ WHOLE_RANGE = (0, 2**16 - 1)
 """Black and white of 16-bit images in an output that has no range of its own."""
 MAX_DISTANCE = FAR_BEYOND / 2
 """The background of an input is unlike that of the others if their medians differ by so many times their range."""
-MAX_OLD_EXCESS = 4
-"""A recorded range fits if it is at most so many times as wide as the one that is measured now."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,34 +180,6 @@ def value_range(sources: Iterable[Source], limits: DecodeLimits) -> tuple[float,
             "unlike those of the other inputs; process such inputs separately."
         )
     return common_range(found)
-
-
-def check_old_range(
-    sources: Iterable[Source], limits: DecodeLimits, recorded: Sequence[float], *, of_all_formats: bool
-) -> None:
-    """Warns if the value range that an older output has recorded does not fit its TIFFs, or inputs of all formats."""
-    if not (recorded and of_all_formats):  # most outputs have only 8-bit inputs, which need not be opened
-        sources = [source for source in islice(sources, READ_AT_ONCE) if _may_be_tiff(source, recorded)]
-    found, _ = _sampled_values(sources, limits)
-    black, white = recorded or WHOLE_RANGE
-    measured = common_range(found)
-    if recorded and any(exceeds(values, black, white) for values in found):
-        problem = "clips bright or dark objects"
-    elif measured and (measured[1] - measured[0]) * MAX_OLD_EXCESS < white - black:
-        problem = "leaves its images with more than 8 bits few grey levels"
-    else:
-        return
-    say_once(
-        f"gwm: this output keeps the value range of an earlier version, which {problem}, so their results may be "
-        "wrong; a new output measures the range again."
-    )
-
-
-def _may_be_tiff(source: Source, recorded: Sequence[float]) -> bool:
-    """Whether an input is a TIFF or may hold some. An archive is slow to list, so only a recorded range warrants it."""
-    if source.kind == "archive":
-        return bool(recorded)
-    return source.kind == "frames" or suffix_of(source.url) in TIFF_SUFFIXES
 
 
 def _sampled_values(sources: Iterable[Source], limits: DecodeLimits) -> tuple[list[Values], list[str]]:

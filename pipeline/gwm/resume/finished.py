@@ -5,19 +5,16 @@ A unit whose entry has `video_units` belongs to one video or archive. Any other 
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from functools import cached_property
 from typing import NamedTuple
 
 from gwm.formats.dataset import Dataset
 from gwm.formats.input_index import Held, Manifest
-from gwm.formats.manifest import READERS, ShardEntry, checked_url, checked_urls
+from gwm.formats.manifest import ShardEntry
 from gwm.inputs.kinds import KINDS, MISSING, Source, is_web, suffix_of
 from gwm.inputs.legacy_names import input_url
-from gwm.inputs.lists import name_today
 from gwm.inputs.still_images import StillImages
-from gwm.inputs.web import is_signed, public_url
+from gwm.inputs.web import is_signed
 from gwm.io import storage
-from gwm.io.listing import in_order
 from gwm.resume.comparison import Mask, ResultMatcher, name_below
 from gwm.resume.units import Input, Outcome, Settled, Status
 
@@ -57,7 +54,6 @@ class FinishedInputs:
                 the other way are then outdated.
         """
         self._output = output
-        self._settings = output.record.settings
         self._manifest = manifest
         self._retry = retry
         self._frames = frames
@@ -87,29 +83,15 @@ class FinishedInputs:
         return bool((self._manifest.first_places(names) >= 0).any())
 
     def as_recorded(self, source: Source) -> Source:
-        """Returns a listed web input with the name and kind that earlier runs gave it, and any other unchanged."""
+        """Returns a listed web input with the kind that earlier runs gave it, and any other unchanged."""
         is_from_list = source.size_bytes is None
         if not is_from_list or not len(self._manifest) or not is_web(source.url):
             return source
-        has_secrets = public_url(source.url) != source.url
-        if has_secrets and not self._manifest.knows(source.name):
-            source = replace(source, name=self._former_names.get(source.name, source.name))
         if source.kind == "image":
             results = self._manifest.find(source.name, None)
             if any(result.entry.video_units for result in results):
                 return replace(source, kind="video")
         return source
-
-    @cached_property
-    def _former_names(self) -> dict[str, str]:
-        """Maps today's names of web inputs to their names in the output, if these kept the URL's query or login."""
-        entries = self._manifest.entries
-        names = [entry.input_name for entry in entries if entry.video_units]
-        if not self._settings.strips_url_queries:
-            image_chunks = (entry for entry in entries if not entry.video_units)
-            for image_names in in_order(self._output.photographs_in, image_chunks, READERS):
-                names.extend(image_names)
-        return {name_today(name): name for name in names if "?" in name or "@" in name}
 
     def image_results(self, image: Source) -> ImageResults:
         """Divides the results of a still image into at most one valid result, and the outdated ones."""
@@ -132,7 +114,6 @@ class FinishedInputs:
         current = []
         outdated = []
         for result, why_outdated in self._matcher.results_of(video):
-            # Earlier versions took the first page of a TIFF stack for a still image.
             was_read_as_image = not result.entry.video_units
             if why_outdated or was_read_as_image:
                 outdated.append(result.entry)
@@ -141,10 +122,9 @@ class FinishedInputs:
         settled = [entry for entry in current if not entry.num_errors] if self._retry else current
         return VideoResults(current, settled, outdated)
 
-    def stills_replaced_by(self, video: Source, results: VideoResults) -> Iterator[tuple[str, ShardEntry]]:
+    def stills_replaced_by(self, video: Source) -> Iterator[tuple[str, ShardEntry]]:
         """Yields the name and chunk of each still image that is outdated because its folder is now this video."""
-        is_new_in_older_output = not results.current and self._settings.rechecks_frame_numbers
-        if self._frames or is_new_in_older_output:
+        if self._frames:
             yield from self._matcher.stills_in(video)
 
     def is_replaced_by_stills(self, video_name: str, is_in_scope: Callable[[str], bool]) -> bool:
@@ -161,31 +141,12 @@ class FinishedInputs:
 
     def remaining_work(self, video: Source, results: VideoResults, max_units: int | None) -> Input | None:
         """Returns the work that a video or archive still needs, or None. A frame budget allows `max_units` more."""
-        is_unchecked = self._has_unchecked_frame_numbers(video)
         needs_units = max_units != 0 and not _is_complete(results.settled)
-        needs_check = is_unchecked and _holds_video_frames(video, results.current)
         needs_rereading = bool(results.current) and video.name in self._manifest.archives_to_reread
-        if not (needs_units or needs_check or needs_rereading):
+        if not (needs_units or needs_rereading):
             return None
         settled: Settled = {entry.unit: (_status_of(entry), entry.num_errors) for entry in results.settled}
-        return Input(
-            sources=[video],
-            settled=settled,
-            begun=results.current,
-            max_units=max_units,
-            is_unchecked=is_unchecked,
-        )
-
-    def _has_unchecked_frame_numbers(self, video: Source) -> bool:
-        """Whether an earlier version may have numbered a video's frames differently, and no run has checked that."""
-        if not self._settings.rechecks_frame_numbers:
-            return False
-        return checked_url(self._output.url, video.name) not in self._check_markers
-
-    @cached_property
-    def _check_markers(self) -> set[str]:
-        """The URLs of the files that mark a video's frame numbers as checked."""
-        return checked_urls(self._output.url)
+        return Input(sources=[video], settled=settled, begun=results.current, max_units=max_units)
 
     def not_looked_up(self) -> Iterator[tuple[ShardEntry, set[int]]]:
         """Yields each unit with inputs whose results no lookup has returned, and the hashes of their names."""
@@ -233,13 +194,6 @@ class EarlierCounts:
 def _is_complete(units: Sequence[ShardEntry]) -> bool:
     """Whether these are all the units of a video or archive. Each of them records the total."""
     return bool(units) and len(units) >= max(entry.video_units for entry in units)
-
-
-def _holds_video_frames(source: Source, units: Sequence[ShardEntry]) -> bool:
-    """Whether any of these units of a video or archive was made of a video's frames."""
-    if source.kind == "archive":
-        return any(entry.is_video for entry in units)
-    return bool(units)
 
 
 def _status_of(entry: ShardEntry) -> Status:

@@ -114,7 +114,7 @@ class Reconciler:
         results = self.finished.video_results(video)
         for entry in results.outdated:
             self._removals.schedule_result(video.name, entry)
-        for name, chunk in self.finished.stills_replaced_by(video, results):
+        for name, chunk in self.finished.stills_replaced_by(video):
             self._removals.schedule_result(name, chunk)
             self._removals.schedule_image_files(name)
         work = self.finished.remaining_work(video, results, max_units)

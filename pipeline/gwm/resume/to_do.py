@@ -28,11 +28,10 @@ from gwm.inputs.still_images import Found, StillImages, as_sequence, joined, sou
 from gwm.io import storage
 from gwm.media.runs import WINDOW_CHUNKS
 from gwm.resume.comparison import name_below, was_video
-from gwm.resume.misread_tiffs import MisreadTiffs
 from gwm.resume.missing import JobScope
 from gwm.resume.moves import follow_move
 from gwm.resume.reconcile import Reconciler
-from gwm.resume.shares import RecordingGroups, Shares, group_recordings, parse_part, share_budget
+from gwm.resume.shares import Shares, group_recordings, parse_part, share_budget
 from gwm.resume.units import Input, InputVideo, Outcome
 from gwm.resume.units import Settled as Settled
 
@@ -90,7 +89,6 @@ class JobInputs:
         self._num_listed = 0
         self._listing: Iterator[Found] | None = None
         """The inputs that follow the cached ones; None if the next iteration must list them all."""
-        self._misread: MisreadTiffs | None = None
 
         if output is None:
             self.root = input_root(self.spec)
@@ -98,8 +96,6 @@ class JobInputs:
         else:
             output = follow_move(output, self.spec, config.decode, self.manifest, writes=not is_dry)
             self.output = output
-            if output.record.settings.recomputes_tiffs:
-                self._misread = MisreadTiffs(output, config.decode)
             self.root = output.root or input_root(self.spec)
 
     def __iter__(self) -> Iterator[Source]:
@@ -134,15 +130,12 @@ class JobInputs:
         if self._given_videos is not None:
             return map(_as_listed, self._given_videos)
         config = self.config
-        settings = self._record.settings
-        is_flow_job = isinstance(config, PrepareConfig)
         search = Search(
-            images=not is_flow_job,
+            images=isinstance(config, SegmentConfig),
             frames=self._was_video if config.frames is None else config.frames,
-            archives=is_flow_job or settings.reads_archives,
+            archives=True,
             keep_columns=() if isinstance(config, PrepareConfig) else config.keep_columns,
             limits=self.output.record.list_options(config.decode) if self.output else config.decode,
-            all_resolutions=not settings.groups_recordings,
         )
         return find_inputs(self.spec, self.root, search)
 
@@ -200,11 +193,7 @@ class JobInputs:
             return None
         sources = list(self)
         manifest.verify(sources)
-        self._mark_misread(sources, manifest)
-        if self._record.settings.groups_recordings:
-            recordings = group_recordings(sources, manifest, self._checksums)
-        else:
-            recordings = RecordingGroups()
+        recordings = group_recordings(sources, manifest, self._checksums)
         self.shares = share_budget(config, sources, manifest, recordings, lambda: self._videos_per_archive)
         return self.shares.clips
 
@@ -288,7 +277,7 @@ class JobInputs:
 
     def _watch_for_corrections(self, manifest: Manifest) -> None:
         """Makes the manifest of a masks job note the inputs whose key or `keep_columns` may have been corrected."""
-        if isinstance(self.config, SegmentConfig) and self._record.settings.writes_keys:
+        if isinstance(self.config, SegmentConfig):
             manifest.watch_rows(keeps_columns=bool(self._record.kept_types))
 
     def take_up(self, output: Dataset, *, retry: bool = False) -> Manifest:
@@ -312,7 +301,6 @@ class JobInputs:
         videos = [source for source in islice(self, among_first) if source.kind in ("video", "frames")]
         manifest = self.manifest() if videos and dataset else Manifest()
         manifest.verify(videos)
-        self._mark_misread(videos, manifest)
         new_videos = (with_size(video) for video in videos if not manifest.current(video))
         return [InputVideo(video, input_key(video.name, video.size_bytes)) for video in new_videos]
 
@@ -337,24 +325,15 @@ class JobInputs:
             self.config, dataset, manifest, retry=retry, may_delete=tidy, is_dry=self.is_dry
         )
         collector = _WorkCollector(self.config, reconciler, clips_allowed, checks_keys=tidy)
-        # An input counts as checked only once its misread results are gone, so a run that deletes none records none.
-        tiff_checks = self._misread if tidy else None
 
         for batch in _in_batches(self.found()):
-            self._mark_misread(batch, manifest)
-            if tiff_checks:
-                tiff_checks.record_unaffected(batch)
             for work in collector.add(batch):
                 reconciler.update_output()  # outdated results must go before new ones are written
-                if tiff_checks:
-                    tiff_checks.record(work.sources)
                 yield from reconciler.drain_counts()
                 yield work
             reconciler.update_output()
             # A long run of finished inputs must not look like a listing that hangs.
             yield from reconciler.drain_counts()
-            if tiff_checks:
-                tiff_checks.record(batch)
 
         self._finish_reconciling(reconciler, dataset, manifest)
         yield from reconciler.drain_counts()
@@ -369,11 +348,6 @@ class JobInputs:
         if dataset.root:
             reconciler.reconcile_missing(self.is_mine)
         reconciler.update_output()
-
-    def _mark_misread(self, sources: Sequence[Source], manifest: Manifest) -> None:
-        """Marks the results of TIFF files as outdated if an earlier version of gwm may have misread them."""
-        if self._misread and len(manifest):
-            self._misread.mark_outdated(sources, manifest)
 
 
 def _in_batches(found: Iterable[Found]) -> Iterator[Sequence[Source]]:

@@ -38,8 +38,6 @@ class Input:
     """How many more units of this input the frame budget allows."""
     num_chunks: int = 1
     """The number of chunks in a group of images. Web images come in several at once, so they can be prefetched."""
-    is_unchecked: bool = False
-    """Whether an earlier version may have numbered this input's frames differently."""
 
     @property
     def is_video(self) -> bool:
@@ -89,8 +87,6 @@ class Unit(Timed):
     """In an input's first unit, the number of units of that input; 0 in the others."""
     notes: Sequence[str] = ()
     """Messages for the user, which the driver prints when it gets the unit's outcome."""
-    is_revised: bool = False
-    """Whether earlier versions of gwm numbered the video's frames differently (`VideoIndex.is_revised`)."""
 
     def entry(self) -> ShardEntry:
         """Returns this unit of work's row for the manifest (the index of finished work), without shard details."""

@@ -51,9 +51,11 @@ def verify(url: str, *, repair: bool = False) -> list[str]:
     """Prints a line for each problem in a dataset, and returns those that remain.
 
     Without any, or with `repair`, the manifest is rewritten. `repair` also removes gwm's own bad files, and leaves
-    alone what gwm did not write. Raises GwmError if `url` is not a dataset of shards.
+    alone what gwm did not write. A closed output is only checked. Raises GwmError if `url` is no dataset of shards.
     """
     dataset = _open_dataset_of_shards(url)
+    if repair:
+        dataset.record.check_not_closed(url)
     command = COMMANDS[dataset.record.kind]
     parts = manifest.part_urls(dataset.url)
     entries, problems = _check_shards(dataset, parts)
@@ -67,7 +69,8 @@ def verify(url: str, *, repair: bool = False) -> list[str]:
     if repair:
         problems = _remove_bad_files(dataset, problems)
     if repair or not problems:
-        manifest.replace_parts(dataset.url, parts, entries)
+        if not dataset.record.is_closed:
+            manifest.replace_parts(dataset.url, parts, entries)
         _print_totals(url, entries, len(problems))
     if repair:
         print_result(f"Run the same `{command}` again to recompute what is missing.\n")

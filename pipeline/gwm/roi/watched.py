@@ -62,12 +62,6 @@ class RegionsOfInterest:
         ):
             return
         if (before := RegionsOfInterest.of(output))._by_option != self._by_option:
-            if not output.record.settings.converts_roi_units and before._by_option == self._without_units():
-                say_once(
-                    f"gwm: {printable(output.url)} keeps reading decode.roi or decode.ignore in the wrong units, "
-                    "because an earlier version started it so: use a new output."
-                )
-                return
             done = sorted({EVERY_INPUT, *(entry.source for entry in output.table())})
             if changed := [name for name in done if before._of_input(name) != self._of_input(name)]:
                 raise GwmError(
@@ -112,12 +106,10 @@ class RegionsOfInterest:
             some = [sources[at] for at in anchor_positions(len(sources), MOST_OPENED)]
             self._try_on(some, limits, may_refuse=Dataset.found(output) is None)
 
-    def check_video(self, name: str, index: VideoIndex, output: Dataset) -> list[str]:
+    def check_video(self, name: str, index: VideoIndex) -> list[str]:
         """Returns warnings about a video's regions. Raises UnitError if they clearly do not fit the video."""
         found = self._misfits(name, (index.height_px, index.width_px), index.look)
-        if (
-            certain := [each for each in found if each.is_certain]
-        ) and output.record.settings.refuses_misfit_roi:
+        if certain := [each for each in found if each.is_certain]:
             error = UnitError(certain[0].reason)
             error.is_passing = True  # the next run may have another region for it
             raise error
@@ -178,12 +170,6 @@ class RegionsOfInterest:
     def _of_input(self, name: str) -> list[Roi | None]:
         every = (self._by_option.get(option, {}) for option in OPTIONS)
         return [regions.get(key_for(name, regions)) for regions in every]
-
-    def _without_units(self) -> dict[str, dict[str, Roi]]:
-        return {
-            option: {key: {k: v for k, v in each.items() if k != "units"} for key, each in regions.items()}
-            for option, regions in self._by_option.items()
-        }
 
 
 def _some(names: Sequence[str]) -> str:

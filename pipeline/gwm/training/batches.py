@@ -86,13 +86,8 @@ class BatchLoader:
         config: TrainConfig,
         *,
         stores_labels: bool = False,
-        follows_frame_shape: bool = True,
     ):
-        """Sets up frame reading; with `stores_labels`, pseudo-labels are also cached in the training's output.
-
-        `follows_frame_shape` is the output's setting of that name.
-        """
-        self.follows_frame_shape = follows_frame_shape
+        """Sets up frame reading; with `stores_labels`, pseudo-labels are also cached in the training's output."""
         self.config = config
         self.flow = flow
         self.reader = FrameReader(flow)
@@ -119,8 +114,7 @@ class BatchLoader:
 
     def _choose_input_size(self) -> tuple[int, int]:
         """Returns the input size, in the frames' median aspect ratio as in inference. The paper's code has one size."""
-        has_fixed_size = self.config.objective.is_published or not self.follows_frame_shape
-        if has_fixed_size and self.segmenter.residual_head is None:
+        if self.config.objective.is_published and self.segmenter.residual_head is None:
             return self.segmenter.input_size()
         sizes = []
         for frame_id in anchor_positions(self.flow.num_frames, SHAPES_COMPARED):

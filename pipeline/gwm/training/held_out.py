@@ -82,13 +82,7 @@ class HeldOutVideos:
         if split.holds_out:
             no_cache = SampleCache(loader.cache.file, max_bytes=0)
             held_out_flow = flow.of_videos(split.fold != NO_FOLD)
-            self.loader = BatchLoader(
-                held_out_flow,
-                loader.segmenter,
-                no_cache,
-                loader.config,
-                follows_frame_shape=loader.follows_frame_shape,
-            )
+            self.loader = BatchLoader(held_out_flow, loader.segmenter, no_cache, loader.config)
 
     @cached_property
     def _batches(self) -> list[tuple[list[int], TrainBatch]]:

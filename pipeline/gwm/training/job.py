@@ -27,7 +27,6 @@ from gwm.formats.flow_reader import (
     open_training_flow,
     steps_for,
 )
-from gwm.formats.instance_record import read_instance_record
 from gwm.formats.model import Model, with_original_architecture, write_segmenter
 from gwm.formats.record import DatasetRecord, read_record, update_record
 from gwm.io import config_paths, storage
@@ -46,8 +45,6 @@ from gwm_model.networks.segmenter import Segmenter
 
 Start = Literal["new", "resumed", "extended", "finished"]
 """How a run finds its training. An extended one is asked for more steps than it began with."""
-INSTANCE_CHECKPOINTS = ownership.Layout(folders={"instances": rf"\d+/{layouts.CHECKPOINT}"})
-"""The instance head's checkpoints in a training's output."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,8 +59,6 @@ class TrainingPlan:
     workload: Workload
     is_finished: bool
     """Whether an earlier run has already completed this training."""
-    may_hold_out_videos: bool = True
-    """False if the training resumes from a checkpoint that may have learned from all videos."""
 
     @property
     def trains_instances(self) -> bool:
@@ -101,25 +96,23 @@ def begin_training(config: TrainConfig, *, adds_probe: bool = True) -> TrainingP
     job = job.begin()
     flow = begun_flow or flow_of_training(job.output.url, flow)
 
-    lacks_probe = _older_checkpoint_lacks_probe(config.output, existing)
-    if adds_probe and not lacks_probe and segmenter.residual_head is not None:
+    if adds_probe and segmenter.residual_head is not None:
         segmenter.residual_head.add_probe()
     has_probe = segmenter.object_probe is not None
-    num_steps = config.num_steps or _steps_for_flow(config, flow, existing, has_probe=has_probe)
+    num_steps = config.num_steps or steps_for(
+        flow.num_frames, has_probe=has_probe, batch_size=config.batch_size
+    )
     config = replace(job.config, num_steps=num_steps)
     if job.model is not None:
         config = replace(config, segmenter=segmenter.config)
         if not is_finished and adds_probe:
             write_segmenter(segmenter, ownership.mark_nested(storage.join(job.output.url, INITIAL_MODEL)))
-    # Before there were probes, every training learned from all its videos, so none of them is unseen.
-    has_seen_all_videos = existing is not None and existing.predates_probes and not has_probe
     return TrainingPlan(
         job=replace(job, config=config, values={**job.values, "num_steps": num_steps}),
         flow=flow,
         segmenter=segmenter,
         workload=workload,
         is_finished=is_finished,
-        may_hold_out_videos=not has_seen_all_videos,
     )
 
 
@@ -157,7 +150,7 @@ def planned_training(config: TrainConfig) -> tuple[FlowDataset, int]:
         if initial_model is None or is_builtin(initial_model) or _opens_without_download(initial_model):
             job = training_job(config, existing, has_network=False)
             _check_options(job, is_extended=_asks_for_more_steps(config, existing, flow))
-    return flow, config.num_steps or default_steps(config, flow, existing)
+    return flow, config.num_steps or default_steps(config, flow)
 
 
 def _has_model(folder: str) -> bool:
@@ -192,35 +185,11 @@ def _continue_output(job: Job[TrainConfig], existing: DatasetRecord, start: Star
         _reopen(job)
     if is_extended or existing.text("flow") != job.values["flow"]:
         update_record(job.output.url, job.values)
-    if existing.is_older_training and start != "finished":
-        _switch_to_current_method(job.output.url)
 
 
-def _switch_to_current_method(output: str) -> None:
-    """Says that an older training changes its method, and deletes the checkpoints of an older instance head.
-
-    Such a head has no record of its labels, and has learned from the frames on which it would now be calibrated.
-    """
-    say(
-        "gwm: an earlier version began this training. It keeps the segmenter's checkpoints, and goes on with the "
-        "current method, so its default number of steps may differ, and an instance head may start again."
-    )
-    if read_instance_record(output) is None:
-        ownership.delete_declared(output, INSTANCE_CHECKPOINTS)
-
-
-def _older_checkpoint_lacks_probe(output: str, existing: DatasetRecord | None) -> bool:
-    """Whether an older training has a checkpoint without a linear probe, which fits no network that has one."""
-    if existing is None or not existing.predates_probes:
-        return False
-    checkpoint = _newest_checkpoint(output)
-    return checkpoint is not None and not checkpoint.has_probe
-
-
-def default_steps(config: TrainConfig, flow: FlowDataset, begun: DatasetRecord | None) -> int:
+def default_steps(config: TrainConfig, flow: FlowDataset) -> int:
     """Returns the default `num_steps`, as far as it can be determined without downloading or copying a model."""
-    has_probe = _expects_residual_head(config) and not _older_checkpoint_lacks_probe(config.output, begun)
-    return _steps_for_flow(config, flow, begun, has_probe=has_probe)
+    return steps_for(flow.num_frames, has_probe=_expects_residual_head(config), batch_size=config.batch_size)
 
 
 def _expects_residual_head(config: TrainConfig) -> bool:
@@ -236,23 +205,6 @@ def _expects_residual_head(config: TrainConfig) -> bool:
     )
 
 
-def _steps_for_flow(
-    config: TrainConfig, flow: FlowDataset, begun: DatasetRecord | None, *, has_probe: bool
-) -> int:
-    """Returns the default `num_steps` of a segmenter with or without a linear probe.
-
-    An older training had another default. It keeps the steps that it has taken, and gets no more if it is finished.
-    """
-    usual_steps = steps_for(flow.num_frames, has_probe=has_probe, batch_size=config.batch_size)
-    if begun is None or not begun.is_older_training:
-        return usual_steps
-    checkpoint = _newest_checkpoint(config.output)
-    saved_steps = step_of(checkpoint.name) if checkpoint else 0
-    if _has_model(config.output):
-        return max(saved_steps, _logged_steps(config.output)) or usual_steps
-    return max(saved_steps, usual_steps)
-
-
 def _logged_steps(output: str) -> int:
     """Returns the last step in a finished training's metrics, or 0 without them."""
     history = published_state(output).history
@@ -264,7 +216,7 @@ def _asks_for_more_steps(config: TrainConfig, begun: DatasetRecord, flow: FlowDa
     recorded_steps = begun.number("num_steps")
     if begun.kind != "model" or config.num_steps in (0, recorded_steps):
         return False
-    earlier_steps = recorded_steps or _logged_steps(config.output) or default_steps(config, flow, begun)
+    earlier_steps = recorded_steps or _logged_steps(config.output) or default_steps(config, flow)
     return config.num_steps > earlier_steps
 
 
@@ -314,7 +266,7 @@ def video_split(training: TrainingPlan) -> VideoSplit | None:
     segmenter = training.segmenter
     has_whole_features = segmenter.config.backbone.frozen and segmenter.reduction is None
     is_comparable = has_whole_features and segmenter.general_probe() is not None
-    if not training.may_hold_out_videos or not is_comparable or training.job.config.objective.is_published:
+    if not is_comparable or training.job.config.objective.is_published:
         return None
     split = split_videos(training.flow)
     if split is None:
@@ -356,8 +308,7 @@ def train_segmenter(run: Run, training: TrainingPlan) -> TrainingState:
 def _work_for_ranks(training: TrainingPlan, log: TrainingLog, *, is_main: bool) -> TrainJob:
     """Returns what each worker receives. Only a command's main job validates on videos and trains an instance head."""
     job = training.job
-    if job.output.record.settings.groups_recordings:
-        training = replace(training, flow=with_recordings(training.flow))
+    training = replace(training, flow=with_recordings(training.flow))
     trains_instances = is_main and training.trains_instances
     return TrainJob(
         config=job.config,
@@ -367,5 +318,4 @@ def _work_for_ranks(training: TrainingPlan, log: TrainingLog, *, is_main: bool) 
         split=video_split(training) if is_main else None,
         trains_instances=trains_instances,
         sam=load_sam_for_labels(job.config) if trains_instances else None,
-        follows_frame_shape=job.output.record.settings.follows_frame_shape,
     )

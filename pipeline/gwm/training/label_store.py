@@ -1,7 +1,7 @@
 """Keeps a training's pseudo-labels in its output until it finishes, so that each is computed once.
 
 <output>/labels/<hash>.bin         compressed labels of about 1 kB, one after another
-<output>/labels/<hash>.parquet     their frame ids and sizes; earlier versions put the labels themselves here
+<output>/labels/<hash>.parquet     their frame ids and sizes
 
 Only the ids stay in memory. A label is read when it is needed, with one byte-range request.
 """
@@ -63,23 +63,14 @@ class LabelStore:
             self._load_index(self._url)
 
     def _load_index(self, folder: str) -> None:
-        """Reads the folder's Parquet files. Labels that only an earlier version's files hold count as unwritten."""
+        """Reads the folder's Parquet files."""
         urls = [url for url in storage.list_folder(folder) if url.endswith(".parquet")]
         columns = []
-        inline_labels: dict[int, bytes] = {}
         for url, content in zip(urls, in_order(storage.read_bytes, urls), strict=True):
             with suppress(pa.ArrowException, OSError, KeyError):  # a damaged file's labels are recomputed
                 file = pq.ParquetFile(pa.BufferReader(content), page_checksum_verification=True)
-                table = file.read(use_threads=False)
-                if "label" in table.column_names:
-                    ids = table["frame_id"].to_pylist()
-                    inline_labels.update(zip(ids, table["label"].to_pylist(), strict=True))
-                else:
-                    columns.append(self._register_file(url, table))
+                columns.append(self._register_file(url, file.read(use_threads=False)))
         self._extend_index(columns)
-        self._unwritten = {
-            frame_id: label for frame_id, label in inline_labels.items() if not self._locations(frame_id)
-        }
 
     def __contains__(self, frame_id: int) -> bool:
         return frame_id in self._unwritten or bool(self._locations(frame_id))

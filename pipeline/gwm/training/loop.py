@@ -80,8 +80,6 @@ class TrainJob(WorkerJob):
     """Whether an instance head is trained after the segmenter."""
     sam: Sam | None = None
     """That head's teacher, if it may be needed. The driver loads it, so that no worker downloads weights."""
-    follows_frame_shape: bool = True
-    """The output's setting of that name."""
 
     def training_flow(self) -> FlowDataset:
         """Returns the flow without any videos that are held out."""
@@ -148,14 +146,7 @@ class Rank(StepLoop):
         cache_file = ranks.cache_file(nameless_file(config.cache.directory))
         cache = SampleCache(cache_file, config.cache.max_bytes)
         self.has_checked_cache = False
-        self.loader = BatchLoader(
-            job.training_flow(),
-            self.segmenter,
-            cache,
-            config,
-            stores_labels=True,
-            follows_frame_shape=job.follows_frame_shape,
-        )
+        self.loader = BatchLoader(job.training_flow(), self.segmenter, cache, config, stores_labels=True)
         self.loader.probe_weights = job.split.probe_weights if job.split else None
 
         self.validation = Validation(self.loader)

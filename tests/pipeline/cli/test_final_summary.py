@@ -26,7 +26,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A folder with the flow of some videos, and with a report of masks."""
     monkeypatch.chdir(tmp_path)
     values = result_values(PrepareConfig(videos="my videos", output=""))
-    Dataset.open("flow", kind="flow", values=values, schema_version=1)
+    Dataset.open("flow", kind="flow", values=values)
     Path("masks").mkdir()
     Path("masks/report.html").touch()
 

@@ -108,7 +108,7 @@ def test_evaluation(
 
 
 @pytest.mark.slow
-def test_auto_is_int8_only_in_outputs_that_were_begun_with_it(
+def test_auto_is_int8_on_a_cpu_that_suits_it(
     images: Path, photo_model: str, without_ray: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {"avx512_vnni": True}, raising=False)
@@ -117,12 +117,6 @@ def test_auto_is_int8_only_in_outputs_that_were_begun_with_it(
         encode_mask(gwm.load(photo_model, precision=each)(photo).mask) for each in ("int8", "float32")
     )
     assert segment(photo, tmp_path, photo_model) == [int8] != [float32]
-
-    description = json.loads((tmp_path / "dataset.json").read_text())
-    del description["auto_int8"]
-    (tmp_path / "dataset.json").write_text(json.dumps(description))
-    shutil.rmtree(tmp_path / "shards")
-    assert segment(photo, tmp_path, photo_model) == [float32]
 
 
 def test_impossible_options_are_refused_before_anything_is_written(

@@ -173,30 +173,6 @@ def test_a_training_takes_the_recipe_of_its_flow_but_for_stated_values(
     assert settled(*stated) == (256, 64, 0.0025, 0, 7)
 
 
-@pytest.mark.usefixtures("dinov2_weights")
-def test_a_training_of_the_former_config_resumes_and_stays_finished_with_its_own_values(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """Commit 557ec1a1 left it at step 580 of 600, with a fixed recipe and an input size unlike the frames' shape."""
-    monkeypatch.setattr(recipe, "SMALLEST_FRAMES", 4)  # a new output would get a larger head
-    shutil.copytree(PROJECT / "tests/released/557ec1a1/paper-half", tmp_path, dirs_exist_ok=True)
-    flow = PROJECT / "tests/released/5e56342/flow"
-    small = "segmenter.height_px=84", "segmenter.width_px=56", "segmenter.backbone.blocks=[0]"
-    sizes = set()
-    choose = BatchLoader._choose_input_size
-    monkeypatch.setattr(
-        BatchLoader, "_choose_input_size", lambda self: sizes.add(choose(self)) or choose(self)
-    )
-    for status in ("done", "skipped"):
-        run("train", str(flow), str(tmp_path), *small, "precision=float32")
-        printed = capsys.readouterr()
-        summary = json.loads(printed.out.splitlines()[-1])
-        assert (summary["units"][status], summary["steps"]) == (1, 600)
-        assert ("resumes from step 580" in printed.err) == (status == "done")
-    assert load_segmenter(tmp_path).config.head_channels() == (128, 32)
-    assert sizes == {(84, 56)}
-
-
 def test_a_resumed_training_with_a_small_cache_says_so_and_gives_the_same_model(
     small_model: Path, rendered_flow: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -1,6 +1,5 @@
 """A frame budget decodes little more than it keeps, and still covers each video."""
 
-import json
 from collections import Counter
 from itertools import islice, pairwise
 from pathlib import Path
@@ -104,19 +103,6 @@ def test_backgrounds_are_keyframes_and_larger_clips_fill_in_where_these_are_few(
     keyframes = [*range(0, MINUTE, 250)]
     assert gops_of(MINUTE, 250).background(12, 1) == keyframes
     assert gops_of(MINUTE, 250).background(12, 16) == [at + step for at in keyframes for step in (0, 42)]
-
-
-def test_an_output_that_began_without_keyframes_goes_on_so(make_video: Any, stages: Any) -> None:
-    make_video(num_frames=240, options={"x264-params": "scenecut=0"})
-    config = stages.config(decode={"spread_frames": 1, "max_clips": 1})
-    (new,) = stages.plan(config)
-    record = Path(config.output, "dataset.json")
-    record.write_text(
-        json.dumps({k: v for k, v in json.loads(record.read_text()).items() if k != "keyframes"})
-    )
-    (old,) = stages.plan(config)
-    assert (old.sampled, old.background_positions) == ([80], [*range(10, 240, 20)])
-    assert (new.sampled, {at % 12 for at in new.background_positions}) == ([76], {0})
 
 
 def test_videos_within_their_share_of_cheap_decoding_are_sampled_evenly_in_every_run(

@@ -25,7 +25,7 @@ def place(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 
 def opened(url: str, *words: str) -> Dataset:
     config = load_config(PrepareConfig, None, ["videos=in", "output=out", *words])
-    return Dataset.open(url, kind="flow", values=result_values(config), schema_version=1)
+    return Dataset.open(url, kind="flow", values=result_values(config))
 
 
 def test_names_of_units_stay_the_same_for_ever() -> None:
@@ -69,15 +69,11 @@ def test_only_the_same_settings_go_on(place: str) -> None:
     assert again == Dataset.read(place, kind="flow") == pickle.loads(pickle.dumps(again))
 
 
-def test_other_kinds_versions_and_damage_are_refused(tmp_path: Path) -> None:
+def test_other_kinds_are_refused(tmp_path: Path) -> None:
     url, values = str(tmp_path / "d"), result_values(PrepareConfig(videos="in", output="out"))
-    Dataset.open(url, kind="flow", values=values, schema_version=1)
-    for other, sentence in (
-        ({"kind": "masks", "schema_version": 1}, "holds a flow dataset already"),
-        ({"kind": "flow", "schema_version": 2}, "another version of gwm"),
-    ):
-        with pytest.raises(GwmError, match=sentence):
-            Dataset.open(url, values=values, **other)
+    Dataset.open(url, kind="flow", values=values)
+    with pytest.raises(GwmError, match="holds a flow dataset already"):
+        Dataset.open(url, kind="masks", values=values)
     with pytest.raises(GwmError, match="a masks dataset is needed"):
         Dataset.read(url, kind="masks")
     with pytest.raises(GwmError, match=r"There is no optical flow in .*: gwm prepare makes it"):

@@ -223,17 +223,3 @@ def test_videos_in_a_tar_give_the_flow_and_masks_of_their_files(
     assert masks(done) == masks(run_segment(tmp_path / "videos", output="of-loose"))
     assert (done.output / "v.tar/a.mp4").exists()
     assert (done.output / "cutouts/v.tar/a.mp4.mov").exists()
-
-
-def test_an_output_of_an_earlier_version_keeps_its_columns(
-    run_segment: Any, jpegs: list[bytes], tmp_path: Path, capfd: Any
-) -> None:
-    storage.write_bytes(f"{tmp_path}/in/a.jpg", jpegs[0])
-    description = run_segment(tmp_path / "in").output / "dataset.json"
-    description.write_text(description.read_text().replace('"keys": true,', ""))
-    shutil.rmtree(tmp_path / "out/shards")
-    write_zip(tmp_path / "in/b.zip", numbered(jpegs))
-    (row,) = run_segment(tmp_path / "in").rows
-    assert "key" not in row
-    assert "b.zip" not in row["source"]
-    assert "(1 .zip)" in capfd.readouterr().err

@@ -101,7 +101,7 @@ def test_archives_of_predictions(tmp_path: Path) -> None:
 
 
 def test_shards_of_masks(tmp_path: Path) -> None:
-    dataset = Dataset.open(str(tmp_path), kind="masks", values={}, schema_version=1)
+    dataset = Dataset.open(str(tmp_path), kind="masks", values={})
     path, rle = Path(dataset.shard_url("unit")), encode_mask(np.eye(8, dtype=np.bool_))
 
     def shard(height_px: int | None, width_px: int | None, counts: bytes) -> bytes:
@@ -197,7 +197,7 @@ def test_descriptions_of_datasets(tmp_path: Path) -> None:
     path = tmp_path / "dataset.json"
 
     def open_it() -> None:
-        Dataset.open(str(tmp_path), kind="flow", values=values, schema_version=1)
+        Dataset.open(str(tmp_path), kind="flow", values=values)
 
     open_it()
     whole = path.read_bytes()

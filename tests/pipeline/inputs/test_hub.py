@@ -55,7 +55,7 @@ def test_files_that_others_add_are_seen_and_repositories_take_no_outputs(
         assert len([*storage.list_files(f"{ROOT}/photos")]) == 2
         assert storage.exists(f"{ROOT}/photos/b.jpg")
         with pytest.raises(GwmError, match=f"{ROOT}/masks cannot be an output"):
-            Dataset.open(f"{ROOT}/masks", kind="masks", values={}, schema_version=2)
+            Dataset.open(f"{ROOT}/masks", kind="masks", values={})
 
 
 def test_without_the_hub_there_is_one_sentence(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -86,6 +86,6 @@ def test_a_default_output_is_named_after_such_a_folder() -> None:
 def test_flow_datasets_are_found_below_such_a_folder(folder: str, suffix: str) -> None:
     flows = [storage.absolute(f"{folder}/{name}{suffix}") for name in "ab"]
     for url in flows:
-        Dataset.open(url, kind="flow", values={}, schema_version=1)
+        Dataset.open(url, kind="flow", values={})
     for ending in ("", "/*", "/{a,b}" + suffix):
         assert _flow_datasets_in(storage.absolute(folder) + ending) == flows

@@ -1,6 +1,5 @@
 """Clips of one file, a sequence in two resolutions and identical copies are one recording."""
 
-import json
 import shutil
 import tarfile
 from collections import Counter
@@ -110,23 +109,6 @@ def test_a_resolution_that_is_named_is_read(spec: str, tmp_path: Path, capsys: S
     assert "resolution" not in capsys.readouterr().err.replace(str(tmp_path), "")
 
 
-def as_released(stages: Any, config: PrepareConfig) -> None:
-    """Begins an output as a version did that knew no recordings."""
-    stages.job(config)
-    record = json.loads((path := Path(config.output, "dataset.json")).read_text())
-    path.write_text(json.dumps({key: value for key, value in record.items() if key != "recordings"}))
-
-
-@pytest.mark.parametrize("archive", ["", "a.zip"])
-def test_an_earlier_output_goes_on_with_all_resolutions(archive: str, stages: Any, tmp_path: Path) -> None:
-    if archive:
-        pack(tmp_path / "videos" / archive, DAVIS)
-    else:
-        put(tmp_path / "videos", DAVIS)
-    as_released(stages, config := stages.config())
-    assert prepare(config)["dataset"]["num_videos"] == 4
-
-
 def sampled(stages: Any, max_frames: int, videos: Path) -> PrepareConfig:
     return replace(stages.config(videos=str(videos), decode={"clip_frames": 32}), max_frames=max_frames)
 
@@ -165,20 +147,15 @@ def test_a_copy_gets_no_share_of_the_budget(
     assert prepare(config)["rows"] == 0
 
 
-@pytest.mark.parametrize(
-    ("is_new", "expected"), [(True, [12, 12]), pytest.param(False, [18, 6], marks=pytest.mark.slow)]
-)
 def test_the_clips_of_a_file_have_one_share_of_the_budget(
-    is_new: bool, expected: list[int], stages: Any, make_video: Any, tmp_path: Path
+    stages: Any, make_video: Any, tmp_path: Path
 ) -> None:
     make_video("a.mp4", num_frames=75)
     make_video("b.mp4", num_frames=40)
     put(tmp_path, {"videos/list.csv": 'path,clips\na.mp4,"[[0,1],[1,2],[2,3]]"\nb.mp4,\n'})
     config = sampled(stages, 24, tmp_path / "videos/list.csv")
-    if not is_new:
-        as_released(stages, config := replace(config, decode=replace(config.decode, spread_frames=6)))
     prepare(config)
-    assert [*Counter(recording_of(row["video"]) for row in rows(config.output)).values()] == expected
+    assert [*Counter(recording_of(row["video"]) for row in rows(config.output)).values()] == [12, 12]
     assert len({row["video"] for row in rows(config.output)}) == 4
     assert prepare(replace(config, max_frames=10**30))["dataset"]["num_rows"] == 115
 

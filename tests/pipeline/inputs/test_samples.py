@@ -5,10 +5,8 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
-import pyarrow.parquet as pq
 import pytest
 
-from gwm.cli.main import main
 from gwm.common.console import say_once
 from gwm.config import AdaptConfig, DecodeLimits
 from gwm.extras.adapt.plan import chosen_inputs
@@ -16,7 +14,6 @@ from gwm.inputs.files import Contents, read_contents, read_input
 from gwm.inputs.kinds import Source
 from gwm.inputs.sources import find_images
 from tests.helpers.input_files import write_tar
-from tests.helpers.paths import TESTS
 
 
 def contents_of(tar: Path, at_most: int | None = None, tar_field: str | None = None) -> Contents:
@@ -98,23 +95,3 @@ def test_hard_links(jpegs: list[bytes], tmp_path: Path) -> None:
         assert [read_input(each.url, max_bytes=10**6, timeout_s=1) for each in members[::-1]] == [
             jpegs[0]
         ] * 2
-
-
-def test_an_output_that_was_begun_with_all_fields_goes_on_so(tmp_path: Path, without_ray: None) -> None:
-    """Commit b34fb3d has written one of its two shards."""
-    tests = TESTS
-    inputs, output = tests / "released/b34fb3d/fields", tmp_path / "masks"
-    shutil.copytree(tests / "released/b34fb3d/half-fields", output)
-    (output / "dataset.json").write_text(
-        (output / "dataset.json").read_text().replace("/data/fields", str(inputs))
-    )
-    words = [
-        f"model={tests}/released/ff6732b/model",
-        "chunk_images=2",
-        "precision=float32",
-        "report.num_samples=0",
-    ]
-    for more in ([], ["decode.tar_field=all"]):
-        assert main(["segment", str(inputs), str(output), *words, *more]) == 0
-        sources = sorted(pq.read_table(output / "shards")["source"].to_pylist())
-        assert sources == [f"a.tar.gz/{key}.{field}" for key in "01" for field in ("jpg", "mask.png")]

@@ -2,7 +2,6 @@
 
 import io
 import json
-import shutil
 import sys
 from pathlib import Path
 from typing import Any
@@ -211,9 +210,7 @@ def test_a_column_with_lists_of_images_is_refused(form: str, jpegs: list[bytes],
         next(find_images(str(tmp_path / "a.parquet"), archives=True))
 
 
-def test_noai_images_are_skipped_and_counted_in_new_outputs(
-    run_segment: Any, jpegs: list[bytes], tmp_path: Path
-) -> None:
+def test_noai_images_are_skipped_and_counted(run_segment: Any, jpegs: list[bytes], tmp_path: Path) -> None:
     with web_server(jpegs[0]) as server:
         server.answers["/no.jpg"] = [(200, {"X-Robots-Tag": "noai, noimageai"})]
         (tmp_path / "a.parquet").write_bytes(with_paths(f"{server.url}/no.jpg"))
@@ -221,7 +218,4 @@ def test_noai_images_are_skipped_and_counted_in_new_outputs(
         done = run_segment(urls, TRUSTED)
         assert (done.summary["noai"], len(done.errors), len(done.rows)) == (2, 2, 3)
         assert all("X-Robots-Tag: noai" in error for error in done.errors.values())
-        shutil.copytree(done.output, old := tmp_path / "old")
         assert run_segment(urls, TRUSTED, "decode.skip_noai=false", "retry_quarantined=true").code == 0
-        (old / "dataset.json").write_text((old / "dataset.json").read_text().replace('"samples": true,', ""))
-        assert run_segment(urls, TRUSTED, "retry_quarantined=true", output="old").code == 0

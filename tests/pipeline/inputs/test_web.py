@@ -1,16 +1,13 @@
 """Lists of web addresses: fetched at once, no entry ends the job, and no signature reaches an output."""
 
 import json
-import shutil
 from pathlib import Path
 from typing import Any
 
-import pyarrow.parquet as pq
 import pytest
 
 from gwm.cli.main import main
 from gwm.inputs.web import public_url
-from tests.helpers.paths import TESTS
 from tests.helpers.web_server import web_server
 
 TRUSTED = "decode.trust_lists=true"
@@ -117,20 +114,6 @@ def test_signatures_are_in_no_output_and_may_change(
     (tmp_path / "urls.jsonl").unlink()
     files = [(path, path.read_bytes()) for path in tmp_path.rglob("*") if path.is_file()]
     assert "SECRET" not in str([files, first.rows, done.rows, capfd.readouterr()])
-
-
-def test_an_output_whose_names_have_signatures_goes_on(tmp_path: Path, without_ray: None) -> None:
-    """Commit ff6732b has written it, from a server on port 21999, which need not be there now."""
-    released = TESTS / "released/ff6732b"
-    shutil.copytree(released / "signed-masks", tmp_path / "masks")
-    before = pq.read_table(tmp_path / "masks/shards")
-    assert all("FIRST" in name for name in before["source"].to_pylist())
-    for signature in ("FIRST", "SECOND"):
-        urls = (f"http://127.0.0.1:21999/{name}.jpg?X-Amz-Signature={signature}\n" for name in "ab")
-        (tmp_path / "urls.txt").write_text("".join(urls))
-        words = [str(tmp_path / "urls.txt"), str(tmp_path / "masks"), f"model={released}/model"]
-        assert main(["segment", *words, "report.num_samples=0", "write_files=false"]) == 0
-        assert pq.read_table(tmp_path / "masks/shards").equals(before)
 
 
 @pytest.mark.parametrize("name", ["clip.mp4?sig=SECRET", "watch/17"])

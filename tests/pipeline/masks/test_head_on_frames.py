@@ -9,7 +9,6 @@ from typing import Any
 
 import cv2
 import numpy as np
-import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
@@ -17,12 +16,9 @@ from gwm.cli.main import main
 from gwm.commands.segment_plan import plan_segment
 from gwm.config import DecodeLimits, SegmentConfig
 from gwm.extras.demo.scenes import write_video
-from gwm.extras.recordings.tracks.head_objects import with_track_ids
 from gwm.extras.render.write_overlay import draw_mask
-from gwm.formats.dataset import Dataset
 from gwm.formats.masks import MaskRow, mask_rows
 from gwm.formats.model import Model
-from gwm.formats.objects import with_objects
 from gwm.formats.record import read_record
 from gwm.inputs.kinds import Source
 from gwm.masks import inference, load_chunk
@@ -146,44 +142,6 @@ def test_other_track_options_change_only_the_ids(segment: Segment, tmp_path: Pat
     assert segment() == first
     assert "options that this run lacks" in capsys.readouterr().err
     assert verify(f"{tmp_path}/out") == []
-
-
-def test_a_rerun_restores_the_objects_that_an_earlier_version_set_aside(
-    segment: Segment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any
-) -> None:
-    def as_before(table: pa.Table, numbers: Any, output: Dataset) -> pa.Table:
-        table = with_track_ids(table, numbers, output)
-        rows = mask_rows(table)
-        brief = rows[3].objects.records[2]
-        set_aside = json.dumps({3: [[brief.confidence, brief.rle.decode(), brief.box.as_inclusive()]]})
-        table = with_objects(table, [row.with_confident_objects(0.6).objects for row in rows], output)
-        return table.replace_schema_metadata({**table.schema.metadata, b"untracked_objects": set_aside})
-
-    with monkeypatch.context() as patch:
-        patch.setattr("gwm.extras.recordings.tracks.stages.with_track_ids", as_before)
-        assert segment()[3].object_ids == [1, 2]
-    (done,) = (tmp_path / "out/tracks").glob("*-all")
-    done.rename(str(done).removesuffix("-v2-all"))
-    restored = segment()
-    assert restored[3].object_ids == [1, 2, 0]
-    assert restored[3].object_boxes[2] == pytest.approx([110, 60, 129, 81], abs=1)
-    assert "options that this run lacks" not in capsys.readouterr().err
-    assert verify(f"{tmp_path}/out") == []
-
-
-def test_tracks_of_an_earlier_linker_stay_until_the_advised_option_renews_them(
-    segment: Segment, tmp_path: Path, capsys: Any
-) -> None:
-    segment()
-    (done,) = (tmp_path / "out/tracks").glob("*-all")
-    earlier = done.rename(str(done).replace("-v2", ""))
-    assert "earlier version" not in capsys.readouterr().err
-    segment()
-    assert earlier.exists()
-    assert "such as tracks.max_hidden_s=4.1." in capsys.readouterr().err
-    segment("tracks.max_hidden_s=4.1")
-    assert not earlier.exists()
-    assert "earlier version" not in capsys.readouterr().err
 
 
 def test_no_track_spans_a_cut_and_videos_csv_counts_them(segment: Segment, tmp_path: Path) -> None:

@@ -12,10 +12,9 @@ import pytest
 from av.stream import Disposition
 from PIL import Image
 
-from gwm.config import DecodeLimits, ExportConfig, SegmentConfig
+from gwm.config import DecodeLimits, ExportConfig
 from gwm.extras.export.export import export
 from gwm.extras.render.video_writer import VideoWriter
-from gwm.formats.dataset import Dataset
 from gwm.inputs.kinds import Source
 from gwm.inputs.sources import find_images
 from gwm.masks.chunks import VideoChunk
@@ -25,10 +24,8 @@ from gwm.media.value_range import value_range
 from gwm.media.video import probe
 from gwm.resume.units import Failure
 from tests.helpers.numbered_videos import add_track, encoded, number_in, picture, plain_decode, shifted
-from tests.helpers.paths import TESTS
 
 LIMITS = DecodeLimits()
-RELEASED = TESTS / "released/b34fb3d"
 
 
 @pytest.fixture
@@ -189,77 +186,10 @@ def test_exports_name_frames_as_their_folder_does(videos, segment_stages, stages
     assert [image["file_name"] for image in images] == [f"walk/{stem}.png" for stem in stems]
 
 
-def begun(name, tmp_path):
-    """A copy of what b34fb3d made of recordings, as if it had made it here."""
-    shutil.copytree(RELEASED / "recordings", tmp_path, dirs_exist_ok=True)
-    description = tmp_path / name / "dataset.json"
-    description.write_text(description.read_text().replace("/recordings", str(tmp_path)))
-    return Dataset.read(str(tmp_path / name), kind=name)
-
-
-def test_earlier_flow_is_done_again_where_its_frames_were_others(stages, tmp_path):
-    begun("flow", tmp_path)
-    config = stages.config(decode={"clip_frames": 4}, skip_motionless=False)
-    assert {each.source for each in stages.run(config) if each.entry} == {
-        "late.mp4",
-        "repeat.mkv",
-        "stack.tif",
-    }
-    rows = stages.table(config).select(["video", "frame_index"]).to_pylist()
-    counts = {"late.mp4": 8, "repeat.mkv": 9, "sound.mp4": 8, "stack.tif": 3}
-    assert [tuple(row.values()) for row in rows] == [
-        (name, n) for name in counts for n in range(counts[name])
-    ]
-    assert {outcome.source for outcome in stages.plan(config)} == {""}, "no video is opened again"
-
-
 @pytest.mark.parametrize(
     ("stems", "is_revised"), [(["f9", "f10", "f11"], False), (["a1", "a2", "b1", "b2"], True)]
 )
-def test_a_folder_whose_frames_had_another_order_is_done_again(videos, stems, is_revised):
+def test_a_folder_is_revised_if_trailing_numbers_give_another_order(videos, stems, is_revised):
     for stem in stems:
         Image.fromarray(picture(0)).save(videos / f"{stem}.png")
     assert probe(Source(url=str(videos), name="videos", kind="frames")).is_revised == is_revised
-
-
-def test_frames_that_an_earlier_version_took_for_photographs_lose_these_rows(videos, segment_stages):
-    (videos / "walk").mkdir()
-    for name in ("walk/1-capture.png", "walk/2-capture.png", "photo.png"):
-        Image.fromarray(picture(0)).save(videos / name)
-    config = segment_stages.config(frames=False)
-    segment_stages.run(config)
-    description = Path(config.output, "dataset.json")
-    earlier = json.loads(description.read_text()) | {"frames_as_shown": False}
-    earlier["config"]["frames"] = True
-    description.write_text(json.dumps(earlier))
-    segment_stages.run(config := replace(config, frames=True))
-    assert segment_stages.masks(config).keys() == {("photo.png", None), ("walk", 0), ("walk", 1)}
-
-
-@pytest.mark.slow
-def test_earlier_masks_are_done_again_where_their_frames_were_others(segment_stages, tmp_path, capsys):
-    masks = begun("masks", tmp_path)
-    export(
-        ExportConfig(
-            masks=masks.url, output=str(tmp_path / "yolo"), format="yolo", images=str(tmp_path / "videos")
-        )
-    )
-    assert "repeat.mkv is left out" in capsys.readouterr().err
-    assert {path.stem for path in (tmp_path / "yolo" / "images").iterdir()} == {
-        "photo.png",
-        "stack.tif",
-        *(f"sound.mp4__{frame:05d}" for frame in range(8)),
-    }
-
-    places = {
-        "images": str(tmp_path / "videos"),
-        "output": masks.url,
-        "model": str(RELEASED.with_name("fb2ae98") / "model"),
-    }
-    config = SegmentConfig(**places, chunk_images=4, precision="float32", write_files=False)
-    done = {outcome.source for outcome in segment_stages.run(config) if outcome.entry}
-    assert done == {"late.mp4", "repeat.mkv", "stack.tif"}
-    counts = {"late.mp4": 8, "repeat.mkv": 9, "sound.mp4": 8, "stack.tif": 3}
-    frames = {(name, number) for name, count in counts.items() for number in range(count)}
-    assert segment_stages.masks(config).keys() == {("photo.png", None), *frames}
-    assert {outcome.source for outcome in segment_stages.plan(config)} == {""}, "no video is opened again"

@@ -1,6 +1,5 @@
 """TIFFs in the commands: which of them are videos, what the user is told, and outputs of earlier versions."""
 
-import shutil
 import tarfile
 import zipfile
 from dataclasses import replace
@@ -10,26 +9,19 @@ import pytest
 import tifffile
 from PIL import Image
 
-from gwm.common.console import say_once
 from gwm.common.errors import GwmError, UnitError
-from gwm.config import DecodeLimits, ExportConfig, FrameSelection
-from gwm.extras.export.export import export
+from gwm.config import DecodeLimits, FrameSelection
 from gwm.extras.serve.finder import pixels_of
 from gwm.inputs.kinds import Source
 from gwm.inputs.sources import find_images, unpacked
 from gwm.io import storage
 from gwm.masks.load_chunk import LoadChunk
-from gwm.masks.plan_chunks import PlanChunks
 from gwm.media.frames import FrameList, all_frames
 from gwm.media.images import downscale_fetched
 from gwm.media.value_range import value_range
 from gwm.media.video import probe
-from gwm.resume.to_do import JobInputs
-from gwm.resume.units import Input
 from gwm_model import read_image
 from tests.helpers.numbered_videos import number_in, picture
-from tests.helpers.paths import TESTS
-from tests.helpers.stages import pass_stages
 
 LIMITS = DecodeLimits()
 
@@ -177,123 +169,6 @@ def test_commands_and_python_see_the_same_and_say_how(videos, segment_stages):
     notes = " ".join(note for chunk in chunks for note in chunk.work_unit.notes)
     for words in ("slices (axis Z)", "three channels", "further bands"):
         assert notes.count(words) == 1
-
-
-@pytest.fixture
-def old_outputs(tmp_path):
-    """A copy of what 043925b6 made of TIFFs, as if it had made it here."""
-    say_once.cache_clear()
-    shutil.copytree(TESTS / "released/043925b6" / "tiff", tmp_path, dirs_exist_ok=True)
-    for description in tmp_path.glob("*/dataset.json"):
-        description.write_text(description.read_text().replace("/tiff", str(tmp_path)))
-
-
-@pytest.mark.slow
-def test_earlier_masks_of_tiffs_and_their_archives_are_done_again_once(
-    old_outputs, segment_stages, tmp_path, capsys
-):
-    config = segment_stages.config(
-        model=str(TESTS / "released/fb2ae98" / "model"), chunk_images=4, precision="float32"
-    )
-    export(
-        ExportConfig(
-            masks=config.output, images=config.images, output=str(tmp_path / "images"), format="images"
-        )
-    )
-    assert "hyperstack.tif is left out" in capsys.readouterr().err
-
-    write_hyperstack(tmp_path / "videos" / "new.tif", 2, imagej=True)
-    done = {outcome.source for outcome in segment_stages.run(config) if outcome.entry}
-    assert done == {"archive.zip", "composite.tif to still.tif", "hyperstack.tif", "new.tif", "plain.tif"}
-    messages = capsys.readouterr().err
-    assert "may have misread the TIFFs" in messages
-    assert "few grey levels" in messages, "the scrambled planes had been measured"
-    stills = [
-        "archive.zip/composite.tif",
-        "archive.zip/still.tif",
-        "composite.tif",
-        "planar.tif",
-        "still.tif",
-    ]
-    counts = {"hyperstack.tif": 4, "new.tif": 2, "plain.tif": 8}
-    frames = {(name, number) for name, count in counts.items() for number in range(count)}
-    assert segment_stages.masks(config).keys() == {(name, None) for name in stills} | frames
-    assert {outcome.source for outcome in segment_stages.plan(config)} == {""}, "nothing is done a third time"
-
-
-def test_earlier_flow_of_tiffs_is_done_again(old_outputs, stages):
-    config = stages.config(decode={"clip_frames": 4}, skip_motionless=False, prune=True)
-    done = {outcome.source for outcome in stages.run(config) if outcome.entry and outcome.entry.num_rows}
-    assert done == {"hyperstack.tif", "plain.tif"}
-    assert stages.table(config)["video"].to_pylist() == ["hyperstack.tif"] * 4 + ["plain.tif"] * 8
-
-
-@pytest.fixture
-def guessed_output(tmp_path, segment_stages):
-    """The config of a copy of the masks that 58b494cd made of TIFFs, as if it had made them here."""
-    say_once.cache_clear()
-    shutil.copytree(TESTS / "released/58b494cd" / "tiffs", tmp_path, dirs_exist_ok=True)
-    record = tmp_path / "masks" / "dataset.json"
-    record.write_text(record.read_text().replace("/tiffs", str(tmp_path)))
-    model = str(TESTS / "released/fb2ae98" / "model")
-    return segment_stages.config(model=model, chunk_images=16, precision="float32")
-
-
-def test_tiffs_that_cannot_be_computed_again_keep_their_results(guessed_output, segment_stages, tmp_path):
-    before = segment_stages.masks(guessed_output)
-    (tmp_path / "videos" / "movie.ome.tif").unlink()
-    segment_stages.plan(replace(guessed_output, decode=FrameSelection(max_bytes=128)))
-    assert segment_stages.masks(guessed_output) == before
-    assert "hyperstack.tif" in {outcome.source for outcome in segment_stages.run(guessed_output)}
-
-
-@pytest.mark.variant
-def test_new_inputs_of_an_older_output_cost_one_write_together(guessed_output, segment_stages, tmp_path):
-    segment_stages.run(guessed_output)
-    checked = tmp_path / "masks" / "ledger" / "checked-tiffs"
-    before = {*checked.iterdir()}
-    for number in range(3):
-        write_hyperstack(tmp_path / "videos" / f"new-{number}.tif", 2, imagej=True)
-    segment_stages.run(guessed_output)
-    assert len({*checked.iterdir()} - before) == 1
-
-
-@pytest.mark.variant
-def test_an_interrupted_rerun_keeps_the_tiffs_that_it_has_done_again(guessed_output, segment_stages):
-    job = segment_stages.job(guessed_output)
-    inputs = JobInputs(job.config)
-    left = inputs.to_do(job.output, inputs.take_up(job.output), tidy=True)
-    first = next(unit for unit in left if isinstance(unit, Input))
-    left.close()
-    outcomes = segment_stages.run(guessed_output, pass_stages([PlanChunks(job)], [first]))
-    outcomes += segment_stages.run(guessed_output)
-    done = sorted(outcome.source for outcome in outcomes if outcome.entry)
-    assert done == ["bands.tif to stain.tif", "hyperstack.tif", "movie.ome.tif"]
-
-
-@pytest.mark.slow
-def test_earlier_masks_with_guessed_axes_are_done_again_once(guessed_output, segment_stages, capsys):
-    done = {outcome.source for outcome in segment_stages.run(guessed_output) if outcome.entry}
-    assert done == {"bands.tif to stain.tif", "hyperstack.tif", "movie.ome.tif"}
-    messages = capsys.readouterr().err
-    assert "may have misread the TIFFs" in messages
-    assert "few grey levels" in messages, "the value for no data had been measured"
-    stills = {(f"{name}.tif", None) for name in ("bands", "cutout", "map", "stain")}
-    counts = {"hyperstack.tif": 2, "movie.ome.tif": 8}
-    frames = {(name, number) for name, count in counts.items() for number in range(count)}
-    assert segment_stages.masks(guessed_output).keys() == stills | frames
-    assert {outcome.source for outcome in segment_stages.plan(guessed_output)} == {""}
-
-
-@pytest.mark.variant
-def test_an_export_leaves_out_older_stacks_until_a_rerun(guessed_output, segment_stages, tmp_path, capsys):
-    places = {"masks": guessed_output.output, "images": guessed_output.images}
-    export(ExportConfig(**places, output=str(tmp_path / "images"), format="images"))
-    messages = capsys.readouterr().err
-    assert "bands.tif is left out" in messages
-    assert "hyperstack.tif is left out" in messages
-    segment_stages.run(guessed_output)
-    assert export(ExportConfig(**places, output=str(tmp_path / "all"), format="images"))["images"] == 14
 
 
 def test_given_axes_decide_which_files_are_videos(videos):

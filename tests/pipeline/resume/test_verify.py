@@ -26,7 +26,7 @@ def table(source: str, values: list[Any]) -> pa.Table:
 @pytest.fixture
 def dataset(tmp_path: Path) -> Dataset:
     """Three shards of a hundred rows."""
-    made = Dataset.open(str(tmp_path / "flow"), kind="flow", values={}, schema_version=1)
+    made = Dataset.open(str(tmp_path / "flow"), kind="flow", values={})
     for name in "abc":
         made.write_shard(unit_id(name), table(name, list(range(100))))
     return made
@@ -99,7 +99,7 @@ def test_a_temporary_file_is_abandoned_only_when_it_is_old(dataset: Dataset) -> 
 def test_what_holds_no_shards_is_refused(tmp_path: Path) -> None:
     with pytest.raises(GwmError, match="is not a dataset"):
         verify(str(tmp_path))
-    Dataset.open(str(tmp_path), kind="model", values={}, schema_version=1)
+    Dataset.open(str(tmp_path), kind="model", values={})
     with pytest.raises(GwmError, match="is a model, not a dataset of shards"):
         verify(str(tmp_path))
 

@@ -55,13 +55,9 @@ def test_all_gaps_teach_at_once_or_one_that_is_drawn_as_in_the_published_code(
     assert np.bincount(np.concatenate(shown), minlength=4) / 3000 == pytest.approx(expected, abs=0.04)
 
 
-@pytest.mark.parametrize(
-    ("normalization", "follows_frame_shape", "is_upright"),
-    [("relative", True, True), ("none", True, False), ("relative", False, False)],
-)
-def test_upright_frames_train_as_they_are_segmented_except_as_published_or_in_an_older_output(
+@pytest.mark.parametrize(("normalization", "is_upright"), [("relative", True), ("none", False)])
+def test_upright_frames_train_as_they_are_segmented_except_as_published(
     normalization: str,
-    follows_frame_shape: bool,
     is_upright: bool,
     maskformer: SegmenterConfig,
     train_config: TrainConfig,
@@ -77,9 +73,7 @@ def test_upright_frames_train_as_they_are_segmented_except_as_published_or_in_an
     segmenter = build_segmenter(maskformer)
     config = replace(train_config, objective=ObjectiveConfig(flow_normalization=normalization))
     cache = SampleCache(nameless_file(None), 0)
-    loader = BatchLoader(
-        open_flow_dataset(config.flow), segmenter, cache, config, follows_frame_shape=follows_frame_shape
-    )
+    loader = BatchLoader(open_flow_dataset(config.flow), segmenter, cache, config)
     in_inference = segmenter.inputs().for_image(96, 64)
     assert in_inference[0] > in_inference[1]
     assert loader.batch([0]).images.shape[2:] == (in_inference if is_upright else (48, 80))

@@ -9,7 +9,6 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -31,7 +30,7 @@ from gwm_model.postprocessing.sam import Sam
 from tests.helpers import default_model
 from tests.helpers.pretended_gpu import pretended_gpu
 from tests.helpers.stages import StagesOfPrepare
-from tests.helpers.trainings import drop_record_keys, no_sam
+from tests.helpers.trainings import no_sam
 
 SIZE = {"height_px": 64, "width_px": 96}
 OPTIONS = (
@@ -192,27 +191,6 @@ def test_without_sam_a_new_training_stops_and_settles_on_no_other_labels(
     assert instance_labels.load_sam_for_labels(without) is None
     monkeypatch.setattr(instance_labels, "load_sam", lambda *_: DiscSam())
     assert isinstance(instance_labels.load_sam_for_labels(config), DiscSam)
-
-
-def test_an_older_training_keeps_its_segmenter_and_starts_its_head_again_once(
-    trained: TrainConfig, tmp_path: Path, without_ray: None, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    config = replace(trained, output=str(tmp_path / "model"))
-    with monkeypatch.context() as patch:
-        patch.setattr(instances.InstanceTraining, "calibrate", Mock(side_effect=SystemExit))
-        with monkeypatch.context() as older:
-            older.setattr(instances, "ROUNDS", replace(instances.ROUNDS, max_held_out_frames=0))
-            with pytest.raises(SystemExit):
-                train(config)
-        drop_record_keys(config.output, "teacher")
-        Path(config.output, "instance_head.json").unlink()
-        monkeypatch.setattr("gwm.training.loop.train_step", Mock(side_effect=AssertionError))
-        with pytest.raises(SystemExit):
-            train(config)
-    monkeypatch.setattr(instances.InstanceTraining, "update", Mock(side_effect=AssertionError))
-    train(config)
-    for of_head in (False, True):
-        torch.testing.assert_close(weights(config, of_head=of_head), weights(trained, of_head=of_head))
 
 
 def test_bad_batches_of_the_head_end_the_training(

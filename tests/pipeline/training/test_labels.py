@@ -6,8 +6,6 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import numpy as np
-import pyarrow as pa
-import pyarrow.parquet as pq
 import pytest
 import torch
 
@@ -131,11 +129,9 @@ def test_labels_are_read_on_demand_and_a_damaged_one_can_be_replaced(tmp_path: P
     assert values(LabelStore(str(tmp_path), MASK_SIZE), range(4)) == [10, 11, None, 13]
 
 
-def test_labels_of_earlier_versions_are_kept(tmp_path: Path) -> None:
-    (tmp_path / FOLDER).mkdir()
-    pq.write_table(pa.table({"frame_id": [1], "label": [label(11)]}), tmp_path / FOLDER / "old.parquet")
+def test_a_damaged_file_of_labels_is_left_out(tmp_path: Path) -> None:
+    store = LabelStore(str(tmp_path), MASK_SIZE)
+    store.add(1, label(11))
+    store.write()
     (tmp_path / FOLDER / "damaged.parquet").write_bytes(b"PAR1")
-    for _ in range(2):
-        store = LabelStore(str(tmp_path), MASK_SIZE)
-        assert (values(store, range(2)), 1 in store, 0 in store) == ([None, 11], True, False)
-        store.write()
+    assert values(LabelStore(str(tmp_path), MASK_SIZE), range(2)) == [None, 11]

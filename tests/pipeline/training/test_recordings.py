@@ -1,6 +1,5 @@
 """Clips, resolutions and copies of one recording are one video: for validation, and for the trust in a probe."""
 
-import json
 import shutil
 from pathlib import Path
 
@@ -10,7 +9,6 @@ import pytest
 from gwm.commands.train import train
 from gwm.extras.demo.scenes import write_video
 from gwm.formats.flow_reader import open_training_flow
-from gwm.training.job import begin_training
 from gwm.training.split import split_videos, with_recordings
 from gwm_model import load_segmenter
 from gwm_model.networks.object_probe import TRUSTED_VIDEOS
@@ -72,14 +70,8 @@ def test_no_probe_is_validated_on_a_twin_of_its_videos(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("dinov2_weights")
-@pytest.mark.parametrize(("is_new", "num_videos"), [(True, 2), (False, 3)])
-def test_only_a_new_training_counts_them_once(is_new: bool, num_videos: int, stages: StagesOfPrepare) -> None:
+def test_a_training_counts_them_once(stages: StagesOfPrepare) -> None:
     words = "num_steps=2", "instance_steps=0", "report.num_samples=0"
     config = default_model.training(flows_of("copies", stages), stages.folder / "model", *words)
-    if not is_new:
-        begin_training(config)
-        record = json.loads((file := stages.folder / "model/dataset.json").read_text())
-        del record["recordings"]
-        file.write_text(json.dumps(record))
-    assert train(config)["held_out"]["videos"] == num_videos
-    assert load_segmenter(config.output).object_probe.trust.item() == num_videos / TRUSTED_VIDEOS
+    assert train(config)["held_out"]["videos"] == 2
+    assert load_segmenter(config.output).object_probe.trust.item() == 2 / TRUSTED_VIDEOS

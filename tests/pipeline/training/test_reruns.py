@@ -21,7 +21,6 @@ from gwm.tracking.mlflow_logger import MlflowLogger
 from gwm.training import loop
 from gwm.training.job import begin_training, planned_training
 from gwm_model import load_segmenter
-from tests.helpers.trainings import drop_record_keys
 
 pytestmark = pytest.mark.usefixtures("without_ray")
 
@@ -153,47 +152,6 @@ def test_mlflow_lists_each_flow_dataset(
 )
 def test_default_steps_follow_the_batch_size(num_frames: int, batch_size: int, num_steps: int) -> None:
     assert steps_for(num_frames, has_probe=True, batch_size=batch_size) == num_steps
-
-
-@pytest.mark.parametrize(
-    ("is_finished", "current_default", "num_steps"),
-    [(True, 1, 2), (True, 3, 2), (False, 1, 2), (False, 3, 3)],
-)
-def test_an_older_training_keeps_the_steps_that_it_has_taken(
-    is_finished: bool,
-    current_default: int,
-    num_steps: int,
-    config: TrainConfig,
-    monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    config = replace(config, num_steps=0)
-    monkeypatch.setattr("gwm.training.job.steps_for", Mock(return_value=2))
-    train(config)
-    drop_record_keys(config.output, "steps_follow_batch", "teacher")
-    if not is_finished:
-        Path(config.output, "segmenter.json").unlink()
-    weights = Path(config.output, "segmenter.safetensors")
-    before = weights.read_bytes()
-
-    monkeypatch.setattr("gwm.training.job.steps_for", Mock(return_value=current_default))
-    monkeypatch.setattr(loop, "train_step", step := Mock(wraps=loop.train_step))
-    assert planned_training(config)[1] == train(config)["steps"] == num_steps
-    assert step.call_count == num_steps - 2
-    assert (weights.read_bytes() == before) == (num_steps == 2)
-    assert ("an earlier version began this training" in capsys.readouterr().err) != is_finished
-
-
-@pytest.mark.parametrize(("missing_key", "may_hold_out"), [("teacher", True), ("probe", False)])
-def test_an_older_training_without_a_probe_keeps_its_division_of_videos(
-    missing_key: str, may_hold_out: bool, config: TrainConfig
-) -> None:
-    assert begin_training(config).segmenter.object_probe is None
-    drop_record_keys(config.output, missing_key)
-    assert begin_training(config).may_hold_out_videos == may_hold_out
-    train(config)
-    Path(config.output, "segmenter.json").unlink()
-    assert begin_training(config).may_hold_out_videos == may_hold_out
 
 
 @pytest.mark.parametrize(("num_steps", "between"), [(300, 100), (2000, 100), (2001, 120), (20_000, 1000)])

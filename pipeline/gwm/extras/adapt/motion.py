@@ -77,7 +77,7 @@ def learn_from_motion(
     larger = replace(usual, height_px=round(scale * usual.height_px), width_px=round(scale * usual.width_px))
     job = replace(job, config=replace(job.config, segmenter=larger))
     config = run.options.applied_to(train_config(job, objective, flow, work))
-    config = in_small_steps(config) if is_short(flow.num_frames, config.output) else config
+    config = in_small_steps(config) if flow.num_frames <= SHORT_FRAMES else config
     ownership.mark_nested(config.output)
     training = begin_training(config, adds_probe=False)
     if not training.is_finished:
@@ -129,11 +129,11 @@ def flow_of_videos(
             prune=True,  # the inputs of an interrupted run may have changed
         )
     )
-    if is_useless(prepare, videos):
+    if is_useless(prepare):
         ownership.delete_declared(config.output, MOTION_WORK)
     if Dataset.found(storage.join(work, "model")):  # resumed training keeps the flow that it began with
         return open_flow_dataset(prepare.output)
-    if begun := Dataset.found(prepare.output):  # older outputs have fewer candidates and longer clips
+    if begun := Dataset.found(prepare.output):  # the inputs may have changed since
         clips = {key: begun.record.section("decode")[key] for key in ("max_clips", "clip_frames")}
     else:
         clips = {"clip_frames": CLIP_FRAMES // 2} if are_sampled(videos, config) else {}
@@ -178,17 +178,14 @@ def add_flow(run: Run, config: PrepareConfig, videos: Sequence[Source]) -> Datas
     return job.output
 
 
-def is_useless(prepare: PrepareConfig, videos: Sequence[Source]) -> bool:
+def is_useless(prepare: PrepareConfig) -> bool:
     """Returns whether the flow from an earlier run must be recomputed, so that the current `decode` options apply.
 
-    That is so if all of it failed, perhaps because a limit was too low, or if it is from an older version of gwm that
-    ignored `value_range` or the times of clips.
+    That is so if all of it failed, perhaps because a limit was too low, or if it has another `value_range`.
     """
     begun = Dataset.found(prepare.output)
     if begun is None:
         return False
-    if not begun.record.settings.groups_recordings and any(video.span_s for video in videos):
-        return True
     differs = bool(prepare.decode.value_range) and begun.record.value_range != tuple(
         prepare.decode.value_range
     )
@@ -247,15 +244,6 @@ def better_model(
             model, validation = job.model, earlier
     write_validation(job.output.url, validation)
     return model, found
-
-
-def is_short(num_frames: int, trained: str) -> bool:
-    """Returns whether there are few enough frames for the short training schedule with small batches.
-
-    A run that an older version of gwm began with large batches continues with them.
-    """
-    begun = Dataset.found(trained)
-    return num_frames <= SHORT_FRAMES and (begun is None or begun.record.number("batch_size") == SHORT_BATCH)
 
 
 def in_small_steps(config: TrainConfig) -> TrainConfig:

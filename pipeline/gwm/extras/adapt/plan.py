@@ -146,10 +146,8 @@ def check_rerun(config: AdaptConfig, sources: Iterable[Source]) -> None:
 def inputs_of(config: AdaptConfig | DistillConfig) -> Iterator[Source]:
     """Lists the inputs that `images` names, in the same way as an earlier run into this output did."""
     begun = read_record(config.output) or DatasetRecord()
-    limits = begun.recorded_list_options(config.decode)
-    every = not begun.settings.groups_recordings
     return find_images(
-        config.images, frames=config.frames, archives=True, limits=limits, all_resolutions=every
+        config.images, frames=config.frames, archives=True, limits=begun.list_options(config.decode)
     )
 
 
@@ -195,13 +193,10 @@ def chosen_inputs(config: AdaptConfig, sources: Iterable[Source]) -> tuple[list[
     A recording's further clips are chosen only if the other videos leave room for them.
     """
     num_videos = max(1, config.max_frames // CLIP_FRAMES)
-    begun = read_record(config.output) or DatasetRecord()
     photographs, videos = Spread[Source](config.max_photographs), Spread[Source](num_videos)
     archives, further, cut = Spread[Source](ARCHIVES_OPENED), Spread[Source](num_videos), set[int]()
     for source in sources:
-        recording = (
-            hash(recording_of(source.name)) if source.span_s and begun.settings.groups_recordings else None
-        )
+        recording = hash(recording_of(source.name)) if source.span_s else None
         of_videos = further if recording in cut else videos
         {"image": photographs, "archive": archives}.get(source.kind, of_videos).add(source)
         cut.update(() if recording is None else [recording])

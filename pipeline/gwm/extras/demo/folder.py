@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from gwm.formats import ownership
+from gwm.formats.record import closed_error, read_record
 from gwm.io import storage
 from gwm.report.page import NAME
 
@@ -12,10 +13,13 @@ Summaries = Mapping[str, Mapping[str, Any]]
 
 
 def check_folder(output: str, layout_by_job: Mapping[str, ownership.Layout]) -> None:
-    """Raises InTheWayError if a user's file has a name that the demo needs, or one of the jobs in its subfolders."""
+    """Raises GwmError if a job's subfolder is closed, or if a user's file has a name that the demo or a job needs."""
     ownership.check_output(output, ownership.Layout())
     for folder, layout in layout_by_job.items():
-        ownership.check_output(storage.join(output, folder), layout)
+        url = storage.join(output, folder)
+        ownership.check_output(url, layout)
+        if (record := read_record(url)) and record.is_closed:
+            raise closed_error(output)
 
 
 def total_units(summaries: Summaries) -> dict[str, int]:

@@ -142,17 +142,9 @@ def _commands(output: str, videos: str | None, flow: Choice, segmenter: Choice) 
 
 
 def _segment_command(output: str, videos: str | None) -> Command:
-    """Returns the command that segments all rendered inputs, or a sample of the user's videos.
-
-    Masks that an earlier version began are of all frames and without refinement, and go on so.
-    """
+    """Returns the command that segments all rendered inputs, or a sample of the user's videos."""
     below = partial(storage.join, output)
-    begun = Dataset.found(below(MASKS))
-    options = [f"model={below(MODEL)}"]
-    if begun and begun.record.text("refine.method") == "none":
-        paths = {"images": videos or below(INPUTS), "output": below(MASKS)}
-        return Command(name="segment", paths=paths, config=f"{PAPER_CONFIGS}/segment.yaml", options=options)
-    options.append("write_segments=true")
+    options = [f"model={below(MODEL)}", "write_segments=true"]
     if videos:
         options.append("frames=false")
     paths = {"images": below(SAMPLE if videos else INPUTS), "output": below(MASKS)}

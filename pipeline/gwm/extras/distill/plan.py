@@ -8,7 +8,7 @@ from itertools import islice
 
 import numpy as np
 
-from gwm.common.console import counted, printable, say
+from gwm.common.console import counted, printable
 from gwm.common.errors import GwmError
 from gwm.config import AdaptConfig, DistillConfig, SegmentConfig
 from gwm.engine.job import Job
@@ -21,8 +21,7 @@ from gwm.extras.adapt.plan import inputs_of
 from gwm.extras.distill.layout import DISTILLATION
 from gwm.formats import ownership
 from gwm.formats.model import Model
-from gwm.formats.record import DatasetRecord, read_record, update_record
-from gwm.formats.settings import DISTILLATION_KEY
+from gwm.formats.record import read_record, update_record
 from gwm.formats.validation import FEW_OBJECTS
 from gwm.inputs.files import READ_AT_ONCE
 from gwm.inputs.kinds import Source
@@ -120,8 +119,6 @@ class DistillPlan:
     def begin(self) -> None:
         """Creates or reopens an unfinished output, and records its inputs so that a rerun notices changes."""
         record = self.job.begin().output.record
-        if record.is_older_distillation and self.config.use_teacher:
-            self._discard_older_work(record)
         ownership.mark_nested(self.work_url())
         if not record.listing:
             digests = {
@@ -129,15 +126,6 @@ class DistillPlan:
                 "stamps": stamps_digest(self.first_inputs),
             }
             update_record(self.config.output, record.values, **digests)
-
-    def _discard_older_work(self, record: DatasetRecord) -> None:
-        """Deletes the sample, labels and checkpoints that were made for a ResNet, and then records the new method."""
-        say(
-            "gwm: an earlier version began this distillation, with a network that is no longer trained. The teacher "
-            "is kept, and the labelling and the detector's training start again."
-        )
-        ownership.delete_temporary_files(self.config.output, DISTILLATION)
-        update_record(self.config.output, record.values, **{DISTILLATION_KEY: True})
 
     def few_examples_warning(self) -> str:
         """Returns a warning if the examples are too few in all, or of some classes, and otherwise an empty string."""

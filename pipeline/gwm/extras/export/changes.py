@@ -28,7 +28,6 @@ from gwm.inputs.kinds import MISSING, Source, is_web, suffix_of
 from gwm.inputs.search import input_root
 from gwm.inputs.sources import find_images, find_videos
 from gwm.inputs.tables import LIST_SUFFIXES, read_columns
-from gwm.inputs.web import public_url
 from gwm.io import storage
 from gwm.io.listing import in_order
 from gwm.resume.comparison import ResultMatcher, was_video
@@ -85,7 +84,9 @@ class InputChanges:
         if not names:
             return ""
         remedy = f"rerun {self._command}"
-        if change in ("deleted", "moved", "unlisted"):
+        if self.output.record.is_closed:
+            remedy += " with a new output"
+        elif change in ("deleted", "moved", "unlisted"):
             can_prune = not (self.output.record.has_other_inputs and suffix_of(self.spec) in LIST_SUFFIXES)
             remedy += " with prune=true" if can_prune else " with a new output"
         return (
@@ -179,7 +180,7 @@ class _ChangeSearch:
 
     def compare_all(self, *, with_keys: bool) -> InputChanges:
         """Lists all inputs, and returns their changes. Raises GwmError if they cannot be listed."""
-        if with_keys and self._output.record.settings.writes_keys:
+        if with_keys:
             self._manifest.watch_rows(keeps_columns=False)
         sources = self._list_inputs()
         with Progress("comparison", unit="inputs") as progress:
@@ -217,8 +218,7 @@ class _ChangeSearch:
             self._spec,
             self._root,
             frames=partial(was_video, self._manifest, self._root),
-            archives=record.settings.reads_archives,
-            all_resolutions=not record.settings.groups_recordings,
+            archives=True,
             limits=self._limits,
         )
 
@@ -226,7 +226,8 @@ class _ChangeSearch:
         """Looks for the inputs that have results, but that the listing did not show.
 
         Such an input may still exist, because another run into the same output may have named it. It then counts as
-        "unlisted" only if the inputs come from a list file, or if no run has named other inputs than these.
+        "unlisted" only if the inputs come from a list file, or if no run has named other inputs than these. An earlier
+        version may have listed or named inputs differently, so no input of a closed output does.
         """
         names_by_shard = in_order(lambda pair: self._input_names(*pair), self._comparison.not_found())
         names = dict.fromkeys(chain.from_iterable(names_by_shard))
@@ -235,7 +236,8 @@ class _ChangeSearch:
         record = self._output.record
         is_only_listing = not record.has_other_inputs and record.is_made_of(self._spec)
         is_list_file = suffix_of(self._spec) in LIST_SUFFIXES
-        self.compare_named(names, "unlisted" if is_only_listing or is_list_file else None)
+        is_unlisted = (is_only_listing or is_list_file) and not record.is_closed
+        self.compare_named(names, "unlisted" if is_unlisted else None)
         self._mark_moved()
 
     def _compare(self, sources: Iterable[Source], if_unchanged: Change | None = None) -> set[str]:
@@ -263,17 +265,18 @@ class _ChangeSearch:
             # The frames of a folder may also have been read as still images. The video's masks are the ones to use.
             for name, entry in self._comparison.stills_in(source):
                 self._record(name, entry, "repeated")
-        elif not results and not self._may_have_been_processed(source):
+        elif not results and self._is_new(source):
             self._changes.num_new += 1
             self._changes.first_new = self._changes.first_new or source.name
 
     def _compare_keys(self) -> None:
         """Marks the inputs of the latest batch as "renamed" if their list gives another key than their shard has."""
         for entry, sources in self._manifest.take_described():
-            columns = read_columns(self._output.shard_url(entry.unit), ["source", "key"], self._limits)
+            url = self._output.shard_url(entry.unit)
+            columns = read_columns(url, ["source", "key"], self._limits, optional=["key"])
             stored_keys = dict(zip(columns["source"], columns["key"], strict=True))
             for source in sources:
-                if stored_keys.get(source.name, source.key) != source.key:
+                if stored_keys.get(source.name) not in (None, source.key):
                     self._record(source.name, entry, "renamed")
 
     def _record(self, name: str, entry: ShardEntry, change: Change | None) -> None:
@@ -283,12 +286,9 @@ class _ChangeSearch:
         else:
             self._changes.has_unchanged = True
 
-    def _may_have_been_processed(self, source: Source) -> bool:
-        """Returns whether an input without a shard has failed or was skipped, or may have one under a former name."""
-        has_query = is_web(source.url) and public_url(source.url) != source.url
-        return self._skipped_or_failed.knows(source.name) or (
-            has_query and not self._output.record.settings.strips_url_queries
-        )
+    def _is_new(self, source: Source) -> bool:
+        """Returns whether a rerun would process an input without a shard: it has neither failed nor was it skipped."""
+        return not self._output.record.is_closed and not self._skipped_or_failed.knows(source.name)
 
     @cached_property
     def _skipped_or_failed(self) -> Manifest:

@@ -23,8 +23,9 @@ from gwm.config import DecodeLimits, ExportConfig
 from gwm.extras.export.changes import Change, InputChanges
 from gwm.extras.export.choice import Choice
 from gwm.formats.dataset import Dataset
-from gwm.formats.manifest import checked_url, checked_urls, unit_of
+from gwm.formats.manifest import unit_of
 from gwm.formats.masks import ROW_FIELDS, Inputs, MaskRow, decode_mask, frame_path, readable_mask
+from gwm.formats.migrate import doubtful_videos
 from gwm.formats.names import safe_key
 from gwm.formats.objects import ID_COLUMN, LATER_OBJECT_COLUMNS, OBJECT_SCHEMA, columns_to_read, field_name
 from gwm.inputs.kinds import VIDEO_SUFFIXES, suffix_of
@@ -32,7 +33,6 @@ from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.tables import read_columns
 from gwm.media.images import Mask
 from gwm.media.video import probe
-from gwm.resume.misread_tiffs import unchecked_stacks
 from gwm.resume.moves import with_inputs_nearby
 from gwm_model.detector.objects import Category
 
@@ -169,33 +169,28 @@ def each_shard_with_images(
 def misnumbered_shards(config: ExportConfig, inputs: Inputs) -> dict[str, int]:
     """Finds the videos whose frames an earlier version numbered wrongly, and names them to the user.
 
-    Returns the number of rows in each of their shards, by its URL. Videos that a rerun has checked are not probed.
-    Until then, every older TIFF stack counts as such a video.
+    Returns the number of rows in each of their shards, by its URL.
     """
     dataset = mask_dataset(config)
-    checked = checked_urls(dataset.url)
-    doubtful_stacks = unchecked_stacks(dataset)
-    rechecks_numbers = dataset.record.settings.rechecks_frame_numbers
-    if not (rechecks_numbers or doubtful_stacks):
+    if not dataset.record.is_closed:
         return {}
+    entries = dataset.entries()
+    doubtful = doubtful_videos(dataset.url, entries)
     is_misnumbered: dict[str, bool] = {}
     num_rows_by_shard = {}
-    for entry in dataset.entries():
-        if not entry.is_video:
-            continue
+    for entry in entries:
         shard = dataset.shard_url(entry.unit)
-        if entry.source in doubtful_stacks:
-            is_misnumbered[entry.source] = True
-        elif entry.source not in is_misnumbered:
-            is_unchecked = rechecks_numbers and checked_url(dataset.url, entry.input_name) not in checked
-            is_misnumbered[entry.source] = is_unchecked and _has_new_frame_numbers(shard, config, inputs)
-        if is_misnumbered[entry.source]:
+        if entry.source not in is_misnumbered:
+            is_misnumbered[entry.source] = entry.source in doubtful.stacks or (
+                entry.source in doubtful.numbered and _has_new_frame_numbers(shard, config, inputs)
+            )
+        if entry.is_video and is_misnumbered[entry.source]:
             num_rows_by_shard[shard] = entry.num_rows
     for name in filter(is_misnumbered.get, is_misnumbered):
-        verb = "may have read" if name in doubtful_stacks else "read"
+        verb = "may have read" if name in doubtful.stacks else "read"
         say_once(
-            f"gwm: {printable(name)} is left out, because an earlier version {verb} its frames wrongly: rerun the "
-            "gwm segment command that made its masks."
+            f"gwm: {printable(name)} is left out, because an earlier version {verb} its frames wrongly: segment "
+            "it into a new output."
         )
     return num_rows_by_shard
 

@@ -3,7 +3,6 @@
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import replace
 from functools import lru_cache
 from typing import Any, NamedTuple
 
@@ -62,14 +61,14 @@ class _ShardSummary(NamedTuple):
     """The largest step between its frames' numbers."""
     size_px: tuple[int, int]
     clock: Clock | None
+    has_times: bool
+    """Whether it has the column of time stamps, which the shards of a closed output may lack."""
 
 
 def _summarise_shards(output: Dataset, entries: Sequence[ShardEntry]) -> list[_ShardSummary]:
     """Reads a few columns of one video's shards, and returns their summaries in the order of their frames."""
     pts_column = own_column(output, "pts_s")
-    column_names = ["frame_index", "height_px", "width_px"]
-    if output.record.settings.writes_times:
-        column_names.append(pts_column)
+    column_names = ["frame_index", "height_px", "width_px", pts_column]
 
     def summarise(entry: ShardEntry) -> _ShardSummary:
         table = output.read_shard(entry.unit, column_names)
@@ -87,6 +86,7 @@ def _summarise_shards(output: Dataset, entries: Sequence[ShardEntry]) -> list[_S
             stride=int(np.diff(frame_numbers).max(initial=1)),
             size_px=(height_px, width_px),
             clock=Clock.of_metadata(metadata) if b"clock" in metadata else None,
+            has_times=pts_column in columns,
         )
 
     summaries = in_order(summarise, entries) if len(entries) > 1 else map(summarise, entries)
@@ -119,7 +119,7 @@ class VideoMasks:
         self.clock = self._shards[0].clock or Clock(0.0, 1 / FPS, "")
         if not all(shard.clock and shard.clock.num_masks for shard in self._shards):
             self._correct_times(images)
-        if not output.record.settings.refuses_misfit_roi and all(self.size_px):
+        if output.record.is_closed and all(self.size_px):  # today, such a video would have failed
             RegionsOfInterest.of(output).say_misfits(self.name, self.size_px)
 
     def _correct_times(self, images: str | None) -> None:
@@ -128,7 +128,7 @@ class VideoMasks:
         try:
             index = self._probe_video(images)
         except (GwmError, UnitError) as error:
-            if not output.record.settings.writes_times:
+            if not self._shards[0].has_times:
                 raise GwmError(
                     f"An earlier version made {output.url} without times, and {self.name} cannot be read for them "
                     f"({str(error).rstrip('.')}): images= gives the path of the videos."
@@ -144,14 +144,21 @@ class VideoMasks:
             return
         options = output.record.section("decode")
         selection = FrameSelection(**{key: options[key] for key in FRAME_SELECTION_OPTIONS if key in options})
-        segmented = replace(index, selects_as_before=True).selected(selection)
+        selected = index.selected(selection)
+        segmented = np.concatenate([self._frame_numbers(entry) for entry in self.entries])
+        if len(self.entries) < self.entries[0].video_units:  # the job was stopped, or some frames have failed
+            segmented = np.union1d(segmented, selected)
+        segmented = segmented[segmented < len(index.pts)]
         self._corrected_times_s = index.times_s
         self.clock = index.clock(segmented)
-        if len(segmented) < len(index.pts) and len(np.setdiff1d(index.selected(selection), segmented)):
+        if len(segmented) < len(index.pts) and len(np.setdiff1d(selected, segmented)):
             say_once(
                 f"gwm: an earlier version selected the frames of {printable(self.name)} by wrong time stamps: segment "
                 "into a new output to get the frames that you asked for."
             )
+
+    def _frame_numbers(self, entry: ShardEntry) -> list[int]:
+        return list(self._output.read_shard(entry.unit, ["frame_index"])["frame_index"].to_pylist())
 
     def _probe_video(self, images: str | None) -> VideoIndex:
         """Indexes the video, which is in `images` or else among the output's inputs; UnitError if it was replaced."""
@@ -160,11 +167,7 @@ class VideoMasks:
         video = inputs.video(self.first_row())
         index = sandboxed(self._limits, probe, video)
         entry = self.entries[0]
-        is_file = (
-            self._output.record.settings.writes_times
-            and video.kind == "video"
-            and entry.input_name == self.name
-        )
+        is_file = self._shards[0].has_times and video.kind == "video" and entry.input_name == self.name
         if is_file and entry.keys != input_key(self.name, with_size(video).size_bytes):
             raise UnitError("it was replaced")
         return index
@@ -186,14 +189,14 @@ class VideoMasks:
                 f"gwm: some frames of {printable(self.name)} have no valid time stamp, so their times are estimated."
             )
         pts_column = own_column(self._output, "pts_s")
-        wanted = [*names, "frame_index", "error"]
-        if self._output.record.settings.writes_times:
-            wanted.append(pts_column)
+        wanted = [*names, "frame_index", "error", pts_column]
         for shard, next_shard in zip(self._shards, [*self._shards[1:], None], strict=True):
             url = self._output.shard_url(shard.entry.unit)
-            columns = read_columns(url, list(dict.fromkeys(wanted)), self._limits, optional=names)
+            columns = read_columns(
+                url, list(dict.fromkeys(wanted)), self._limits, optional=[*names, pts_column]
+            )
             rows = [dict(zip(columns, values, strict=True)) for values in zip(*columns.values(), strict=True)]
-            times_s = [self._time_s(shard, row["frame_index"], row.get(pts_column)) for row in rows]
+            times_s = [self._time_s(shard, row["frame_index"], row[pts_column]) for row in rows]
             ends_s = [*times_s[1:], self._end_s(shard, next_shard)]
             yield [
                 row | {"time_s": time_s, "duration_s": max(0.0, end_s - time_s)}

@@ -31,5 +31,5 @@ class CutoutWriter(FileWriter):
 def say_missing_cutouts(masks: Dataset) -> None:
     """Warns that masks were added without cut-outs, if an earlier run into this output wrote cut-outs."""
     folder = storage.join(masks.url, CUTOUTS)
-    if masks.record.settings.protects_cutouts_folder and storage.is_folder(folder):
+    if storage.is_folder(folder):
         say(f"gwm: {folder} has no cut-outs of the inputs that this run segmented; cutouts=true adds them.")

@@ -26,6 +26,7 @@ from gwm.common.console import printable, without_secrets
 from gwm.common.errors import NothingToDoError, UnitError
 from gwm.config import DecodeLimits, SegmentConfig
 from gwm.engine.job import Job
+from gwm.engine.planning import index_of
 from gwm.engine.stage import Stage
 from gwm.extras.render.cutouts import cut_out_pixels
 from gwm.extras.render.mask_runs import MaskRuns
@@ -50,7 +51,7 @@ from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
 from gwm.masks.chunks import LoadedImages, VideoChunk
-from gwm.masks.plan_chunks import chunk_sizes, chunk_units, index_of, input_unit, numbered_unit
+from gwm.masks.plan_chunks import chunk_sizes, chunk_units, input_unit, numbered_unit
 from gwm.media.ffmpeg.index import FPS, Look, VideoIndex
 from gwm.media.frames import FrameList, all_frames, channels_last, closing_video
 from gwm.media.legend import class_colours, draw_legend
@@ -195,7 +196,7 @@ class _OverlayStage(Stage[Source, Made]):
         video = input_unit([with_size(source)], self._fingerprint)
         if self._output.is_quarantined(video):  # not read again: it may have taken long to fail
             raise UnitError(IN_QUARANTINE)
-        index = index_of(self._job, source)
+        index = index_of(source, self._config.decode)
         num_frames = len(kept := index.selected(self._config.decode))
         if not num_frames:
             raise NothingToDoError

@@ -125,7 +125,7 @@ def open_session(config: ReviewConfig) -> ReviewSession:
             images,
             None if config.images else masks.root,
             frames=was_video,
-            archives=masks.record.settings.reads_archives,
+            archives=True,
             limits=learning.decode,
         )
         return chosen_inputs(learning, search.watch(sources))

@@ -107,19 +107,13 @@ class VideoIndex:
     """The number of frames in the file that FFmpeg does not output. They get no frame index."""
     has_sound: bool = False
     is_revised: bool = False
-    """Whether earlier versions of gwm, which trusted the first stream's packets, numbered the frames differently."""
+    """Whether the frames are numbered otherwise than the first stream's packets. It is part of the shards' names."""
     start_s: float | None = None
     """The time stamp at which a player shows 0:00; None in a folder of frames."""
     stated: Stated = UNSTATED
     stamps: Stamps = "all"
     last_duration_s: float = 0.0
     """How long the last frame is shown; 0 if the file does not say."""
-    former_times_s: Seconds | None = None
-    """The `times_s` that earlier versions of gwm computed, for videos that are indexed by decoding."""
-    selects_as_before: bool = False
-    """Whether `selected` reproduces the frame selection of earlier versions of gwm."""
-    is_retimed: bool = False
-    """Whether a job's options select other frames than they did in earlier versions of gwm."""
     span_s: tuple[float, float] = (0.0, np.inf)
     """The start and end in seconds of the clip that a list row selects. `selected` keeps no frames outside it."""
 
@@ -143,7 +137,6 @@ class VideoIndex:
             start_s=0.0,
             stamps="all",
             last_duration_s=1 / frame_rate,
-            former_times_s=None,
             look=self.look._replace(rate=Fraction(frame_rate)),
             has_sound=False,
         )
@@ -151,14 +144,12 @@ class VideoIndex:
     def selected(self, decode: FrameSelection) -> Numbers:
         """Returns the indices of the frames that the time range, `stride` and `fps` in `decode` select."""
         index = self.at_rate(decode.frame_rate)
-        times_s, ticks_s = index.times_s, index.pts_s
-        if index.selects_as_before and index.former_times_s is not None:
-            times_s = ticks_s = index.former_times_s
-        elif index.start_s is None and not index.selects_as_before:
-            ticks_s = times_s
+        times_s = index.times_s
         start_s, end_s = max(decode.start_s, self.span_s[0]), min(decode.end_s or np.inf, self.span_s[1])
         first, stop = np.searchsorted(times_s + EARLY_FRAME_S, [start_s, max(start_s, end_s)])
-        return np.asarray(first + kept_frames(ticks_s[first:stop], stride=decode.stride, fps=decode.fps))
+        return np.asarray(
+            first + kept_frames(index.stamps_s[first:stop], stride=decode.stride, fps=decode.fps)
+        )
 
     def clock(self, numbers: Sequence[int] | Numbers) -> Clock:
         """Returns the timing (start, frame interval, end) for masks of these frames, to map them to player time."""
@@ -216,7 +207,7 @@ def probe_file(url: str, name: str, file: BinaryIO, *, has_value_range: bool) ->
     )
     pts = None if listed is None else _shown(url, file, listed, first, is_tried=not is_usual)
     if listed is None or pts is None or not has_pts:
-        index = _counted(url, file, index, listed, start_s)
+        index = _counted(url, file, index, listed)
     else:
         index = replace(
             index,
@@ -312,9 +303,7 @@ def _shown(url: str, file: BinaryIO, listed: Listed, first: VideoFrame, *, is_tr
     return pts
 
 
-def _counted(
-    url: str, file: BinaryIO, index: VideoIndex, listed: Listed | None, start_s: float
-) -> VideoIndex:
+def _counted(url: str, file: BinaryIO, index: VideoIndex, listed: Listed | None) -> VideoIndex:
     """Fills in the index by decoding the whole file."""
     allow_more_time(file.seek(0, os.SEEK_END) / SLOWEST_BYTES_PER_S)
     frame_s = index.height_px * index.width_px / SLOWEST_PIXELS_PER_S
@@ -325,13 +314,12 @@ def _counted(
         kind, num_chunks = container.format.name, stream.frames
         is_whole = num_indexed >= len(found.pts) and stream.duration == num_chunks
     number = np.arange(len(found.pts), dtype=np.int64)
-    former_s = np.asarray(number * step_s, np.float64)
-    if listed is not None and (found.pts != streams.NO_TIME).all():
-        former_s = steady_times(np.asarray(found.pts * tick_s, np.float64), found.keyframes[:, 0], step_s)
     times_s, stamps = counted_times(found, tick_s, step_s, has_pts=has_pts)
     look, last_s = index.look, 0.0
     if kind in RAW_STREAMS:
-        times_s = former_s
+        times_s = np.asarray(number * step_s, np.float64)
+        if listed is not None and (found.pts != streams.NO_TIME).all():
+            times_s = steady_times(np.asarray(found.pts * tick_s, np.float64), found.keyframes[:, 0], step_s)
     elif kind in UNTIMED_CONTAINERS and len(number) > 1:  # an empty chunk shows the frame before it again
         shortest_s = float(np.diff(times_s).min())
         last_s = max(shortest_s, is_whole * num_chunks * tick_s - float(times_s[-1]))
@@ -343,7 +331,6 @@ def _counted(
         stamps=stamps,
         look=look,
         last_duration_s=last_s,
-        former_times_s=former_s - _zero_s(former_s, start_s),
         keyframe_pts=found.keyframes[:, 0],
         keyframe_dts=found.keyframes[:, 1],
         keyframe_bytes=found.keyframes[:, 2],

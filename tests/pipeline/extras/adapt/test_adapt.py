@@ -21,7 +21,6 @@ from gwm.extras.adapt import motion
 from gwm.extras.adapt.adapt import adapt
 from gwm.extras.adapt.plan import objective_of
 from gwm.extras.demo.scenes import render_scene, write_video
-from gwm.formats.dataset import Dataset
 from gwm.formats.model import Model
 from gwm.inputs.sources import Spread
 from gwm_model.config import BackboneConfig, ObjectiveConfig, SegmenterConfig
@@ -207,16 +206,6 @@ def test_a_video_teaches_a_head_beside_what_photographs_have_taught(
     images = torch.randint(0, 255, (2, 3, 64, 96), dtype=torch.uint8)
     with torch.no_grad():
         assert torch.equal(learned.segment(images, still=True)[0], taught.eval().segment(images)[0])
-
-
-def test_a_short_clip_is_learned_in_small_steps_unless_an_earlier_version_began_in_large_ones(
-    tmp_path: Path,
-) -> None:
-    trained = str(tmp_path / "model")
-    assert motion.is_short(48, trained)
-    assert not motion.is_short(65, trained)
-    Dataset.open(trained, kind="model", values={"batch_size": 8}, schema_version=1)
-    assert not motion.is_short(48, trained)
 
 
 @pytest.mark.slow

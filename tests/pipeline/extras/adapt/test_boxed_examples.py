@@ -101,7 +101,7 @@ def test_outlines_stay_masks_without_objects_and_in_an_output_that_took_them_so(
     assert np.array_equal(decode_mask(pigs.rle, *pigs.size_px), drawn(BOX))
     as_masks = read_examples(replace(config, write_objects=False))
     values = {**result_values(config), "examples_sha256": as_masks.digest}
-    Dataset.open(config.output, kind="masks", values=values, schema_version=1)
+    Dataset.open(config.output, kind="masks", values=values)
     assert read_examples(config) == (as_masks.masks, None)
 
 

@@ -255,14 +255,6 @@ def test_own_videos_are_sampled_and_other_videos_are_refused() -> None:
     assert demo.demo("out", "moved", paper=True)["units"]["done"] == 0
 
 
-def test_masks_that_began_without_refinement_go_on_so(tmp_path: Path) -> None:
-    Dataset.open(f"{tmp_path}/3-masks", kind="masks", values={"refine.method": "none"}, schema_version=1)
-    command = paper._commands(str(tmp_path), "videos", networks.FLOW_NETWORKS["dis"], networks.MASKFORMER)[2]
-    assert str(command) == (
-        f"gwm segment videos {tmp_path}/3-masks model={tmp_path}/2-model --config conf/paper/cpu/segment.yaml"
-    )
-
-
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 @pytest.mark.usefixtures("dinov2_weights")

@@ -312,21 +312,6 @@ def test_classes_and_many_examples_give_a_light_network_more_crops_of_examples(
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("dinov2_weights")
-def test_a_distillation_that_58b494cd_began_ends_with_the_light_network(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    shutil.copytree(TESTS / "released/58b494cd/distillation", tmp_path, dirs_exist_ok=True)
-    for record in tmp_path.rglob("dataset.json"):
-        record.write_text(record.read_text().replace("/distillation", str(tmp_path)))
-    monkeypatch.setattr(examples, "FIT", replace(examples.FIT, num_composites=2, num_steps=2))
-    monkeypatch.setattr(examples, "load_sam", skip_sam)
-    monkeypatch.chdir(tmp_path)
-    assert run("distill", "photos", "detector", "examples=boxes.json", "num_steps=2") == 0
-    assert gwm.load("detector").object_finder.detector.network.recipe == LIGHT
-
-
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_kills_while_labelling_and_in_both_trainings_change_no_weight(folder: Path, tmp_path: Path) -> None:
     script = """

@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
 
 import cv2
 import numpy as np
@@ -20,7 +19,7 @@ import gwm
 from gwm.common.fingerprint import result_values
 from gwm.config import TrainConfig
 from gwm.extras.demo.scenes import write_video
-from gwm.extras.distill import motion, training
+from gwm.extras.distill import motion
 from gwm.extras.distill.motion_check import motion_warning
 from gwm.extras.distill.sample import Draw, with_references
 from gwm.extras.distill.separation_check import separation_warning
@@ -30,15 +29,12 @@ from gwm.formats.instance_record import InstanceRecord
 from gwm.inputs.kinds import Source
 from gwm.io import storage
 from gwm_model import save_segmenter
-from gwm_model.detector.compact.network import CompactNetwork
-from gwm_model.detector.compact.recipes import LIGHT, RESNET
 from gwm_model.detector.training import new_head
 from gwm_model.networks.segmenter import general_segmenter
 from gwm_model.postprocessing.boxes import ious
 from tests.helpers.distillation import run, summary_of
 from tests.helpers.paths import TESTS
 from tests.helpers.street import street, walkers
-from tests.helpers.trainings import drop_record_keys
 
 pytestmark = pytest.mark.usefixtures("without_ray")
 
@@ -132,43 +128,10 @@ def test_the_sample_finds_a_rare_visitor_by_the_teachers_flow(blind_teacher: str
     assert run("prepare", tmp_path / "inputs", tmp_path / "flow", *flow) == 0
     teacher = shutil.copytree(blind_teacher.removeprefix("model="), tmp_path / "teacher")
     values = result_values(TrainConfig(flow=str(tmp_path / "flow"), output=str(teacher)))
-    Dataset.open(str(tmp_path / "training"), kind="model", values=values, schema_version=1)
+    Dataset.open(str(tmp_path / "training"), kind="model", values=values)
     shutil.copy(tmp_path / "training/dataset.json", teacher)
     assert run("distill", tmp_path / "inputs", tmp_path / "detector", f"model={teacher}", *BRIEFLY) == 0
     assert summary_of(tmp_path / "detector")["motion"]["added_objects"] >= 4
-
-
-def test_an_older_output_starts_its_work_again_once_and_a_finished_one_stays(
-    blind_teacher: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any
-) -> None:
-    output = tmp_path / "begun"
-    words = "distill", write_street(tmp_path / "inputs/street.mp4"), output, blind_teacher, *BRIEFLY
-
-    def run_until_calibration() -> str:
-        with monkeypatch.context() as patch:
-            patch.setattr("gwm.extras.distill.distill.sam_for_check", Mock(side_effect=SystemExit))
-            with pytest.raises(SystemExit):
-                run(*words)
-        return capsys.readouterr().err
-
-    with monkeypatch.context() as patch:
-        patch.setattr(training, "CompactNetwork", lambda *_, **__: CompactNetwork(recipe=RESNET))
-        run_until_calibration()
-    drop_record_keys(output, "light_detector")
-    users_file = output / "work" / CHECKPOINTS / "notes.txt"
-    users_file.write_text("mine")
-    assert "training start again" in run_until_calibration()
-
-    monkeypatch.setattr(training, "train_step", Mock(side_effect=AssertionError("trained again")))
-    assert run(*words) == 0
-    assert gwm.load(output).object_finder.detector.network.recipe == LIGHT
-    assert users_file.read_text() == "mine"
-
-    drop_record_keys(output, "light_detector")
-    finished = {name: (output / name).read_bytes() for name in (*MODEL_FILES, "dataset.json")}
-    assert run(*words) == 0
-    assert {name: (output / name).read_bytes() for name in finished} == finished
-    assert "earlier version" not in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("num_videos", "wanted"), [(3, [24] * 3), (12, [16] * 12), (64, [12] * 16)])

@@ -17,7 +17,7 @@ from gwm.config import DecodeLimits, EvaluateConfig, SegmentConfig
 from gwm.extras.evaluate.objects.scores import ComparedImage, compare, object_scores
 from gwm.extras.evaluate.objects.truth import with_images
 from gwm.formats.dataset import Dataset
-from gwm.formats.masks import MASK_SCHEMA_VERSION, MaskRow, encode_mask, mask_table
+from gwm.formats.masks import MaskRow, encode_mask, mask_table
 from gwm.labels.truth.objects import ImageObjects, TrueObject
 from tests.helpers.annotated_images import PATCH, write
 from tests.helpers.label_layouts import (
@@ -44,9 +44,7 @@ def _untracked(monkeypatch: pytest.MonkeyPatch) -> None:
 def masks_of(images: Path, *rows: MaskRow) -> str:
     url = f"{images}-masks"
     config = SegmentConfig(images=str(images), model="m", output=url, write_objects=True, min_confidence=0.0)
-    dataset = Dataset.open(
-        url, kind="masks", values=result_values(config), schema_version=MASK_SCHEMA_VERSION
-    )
+    dataset = Dataset.open(url, kind="masks", values=result_values(config))
     dataset.write_shard(
         "u0", mask_table(rows, source=rows[0].source, segments=False, objects=True, confidences=True)
     )

@@ -25,7 +25,7 @@ from gwm.extras.evaluate.objects.truth import find_object_truth
 from gwm.extras.export.export import WITH_OBJECTS, export
 from gwm.formats.comparison import NEW_SCENE_MARGIN, suggested_threshold
 from gwm.formats.dataset import Dataset
-from gwm.formats.masks import MASK_SCHEMA_VERSION, MaskRow, mask_table
+from gwm.formats.masks import MaskRow, mask_table
 from gwm.formats.objects import ObjectList
 from gwm.media.frames import FrameList
 from gwm.media.pictures import BOX_COLOUR
@@ -75,9 +75,7 @@ def write_masks(
     config = SegmentConfig(
         images=str(folder / "images"), model="m", output=url, write_objects=objects, **options
     )
-    dataset = Dataset.open(
-        url, kind="masks", values=result_values(config), schema_version=MASK_SCHEMA_VERSION
-    )
+    dataset = Dataset.open(url, kind="masks", values=result_values(config))
     dataset.write_shard(
         "u0", mask_table(rows, source="a.png", segments=False, objects=objects, confidences=confidences)
     )

@@ -39,7 +39,7 @@ def write_zip(path, members):
 
 def write_shards(root, *rows):
     config = SegmentConfig(images="in", model="model", output=str(root))
-    dataset = Dataset.open(str(root), kind="masks", values=result_values(config), schema_version=1)
+    dataset = Dataset.open(str(root), kind="masks", values=result_values(config))
     for number, row in enumerate(rows):
         dataset.write_shard(f"unit{number}", mask_table([row], source=row.source, segments=False))
     return str(root)

@@ -265,7 +265,7 @@ def test_an_output_that_names_no_inputs_is_not_compared_with_the_working_directo
 ) -> None:
     monkeypatch.chdir(tmp_path)
     cv2.imwrite("unrelated.jpg", moving_texture(1, 48, 64, 0)[0])
-    output = Dataset.open(str(tmp_path / "masks"), kind="masks", values={}, schema_version=1)
+    output = Dataset.open(str(tmp_path / "masks"), kind="masks", values={})
     changes = find_changes(output, None, DecodeLimits())
     assert (changes.is_listed, changes.num_new) == (False, 0)
 

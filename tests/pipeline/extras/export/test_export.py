@@ -27,7 +27,7 @@ from gwm.extras.export.export import MASK_FORMATS, export
 from gwm.flow.flow_files import read_flow_file
 from gwm.formats.dataset import Dataset
 from gwm.formats.flow_record import flow_column, has_flow_column
-from gwm.formats.masks import MASK_SCHEMA_VERSION, MaskRow, decode_mask, encode_mask, mask_table
+from gwm.formats.masks import MaskRow, decode_mask, encode_mask, mask_table
 from gwm.inputs.sources import find_images
 from gwm.io import storage
 from gwm.labels.mask_files import read_mask_file, read_truth
@@ -121,9 +121,7 @@ def test_pycocotools_reads_the_same_masks(masks: Masks, tmp_path: Path) -> None:
 def written_masks(output: Path, table: pa.Table) -> str:
     """Writes a table as a dataset of one shard, and returns its path."""
     config = SegmentConfig(images="i", model="m", output=str(output))
-    dataset = Dataset.open(
-        config.output, kind="masks", values=result_values(config), schema_version=MASK_SCHEMA_VERSION
-    )
+    dataset = Dataset.open(config.output, kind="masks", values=result_values(config))
     dataset.write_shard("u", table)
     return config.output
 

@@ -16,7 +16,7 @@ from gwm.common.fingerprint import result_values
 from gwm.config import ExportConfig, SegmentConfig
 from gwm.extras.export.export import export
 from gwm.formats.dataset import Dataset
-from gwm.formats.masks import MASK_SCHEMA_VERSION, MaskRow, encode_mask, mask_table
+from gwm.formats.masks import MaskRow, encode_mask, mask_table
 from tests.helpers.paths import PROJECT
 
 SCRIPT = PROJECT / "infra" / "examples" / "track_with_sam2.py"
@@ -41,9 +41,7 @@ def row_of(source: str, mask: np.ndarray, frame: int | None = None, **values: An
 def prompts_of(rows: Sequence[MaskRow], folder: Path, *, write_objects: bool = False) -> list[dict[str, Any]]:
     """Exports these rows as prompts, and returns the parsed lines."""
     config = SegmentConfig(images="i", model="m", output=str(folder / "masks"), write_objects=write_objects)
-    dataset = Dataset.open(
-        config.output, kind="masks", values=result_values(config), schema_version=MASK_SCHEMA_VERSION
-    )
+    dataset = Dataset.open(config.output, kind="masks", values=result_values(config))
     dataset.write_shard("u", mask_table(rows, source="s", segments=False, objects=write_objects))
     file = folder / "prompts.jsonl"
     summary = export(ExportConfig(format="prompts", masks=config.output, output=str(file)))

@@ -1,7 +1,5 @@
 """Tests times and regions through whole commands, also in outputs that earlier versions started."""
 
-import json
-import shutil
 from dataclasses import replace
 from pathlib import Path
 
@@ -67,7 +65,7 @@ def test_a_true_rate_decides_selection_times_and_the_overlay_video(name):
         assert [frame.time for frame in marked.decode()] == pytest.approx([0, 40, 80])
 
 
-def test_a_resumed_video_keeps_its_frames_and_gets_the_right_times(monkeypatch, capsys):
+def test_masks_with_wrong_times_keep_their_frames_and_get_the_right_times(monkeypatch, capsys):
     Path("videos").mkdir()
     record(Path("videos/old.avi"), "mjpeg", TICKS, 10)
     options = "decode.fps=5", "chunk_images=2"
@@ -79,13 +77,7 @@ def test_a_resumed_video_keeps_its_frames_and_gets_the_right_times(monkeypatch, 
             Clock, "as_metadata", lambda _: {b"clock": b'{"start_s": 0, "step_s": 0.2, "began": ""}'}
         )
         assert segment(*options, images="videos") == DONE
-    file = Path("masks/dataset.json")
-    file.write_text(json.dumps(json.loads(file.read_text()) | {"times_as_shown": False}))
-    next(Path("masks/shards").iterdir()).unlink()
-    shutil.copy("videos/old.avi", "videos/new.avi")
-    assert segment(*options, "write_files=true", images="videos") == DONE
     assert timed("old.avi")[:2] == [[0, 2, 4, 6, 8, 10], [tick / 10 for tick in TICKS[::2]]]
-    assert timed("new.avi")[0] == [0, 2, 4, 6, 8, 9, 10, 11]
     Path("videos/old.avi").unlink()
     timed("old.avi")
     said = capsys.readouterr().err

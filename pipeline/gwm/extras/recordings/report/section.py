@@ -28,10 +28,8 @@ LARGE_VIDEO_PX = 1e9
 
 
 def recording_sections(running: JobRun, sources: Iterable[Source]) -> list[Section]:
-    """Returns the section with the timelines, if the finished job's output has videos with times."""
-    has_videos = running.job.output.record.settings.writes_times and any(
-        entry.is_video for entry in running.entries
-    )
+    """Returns the section with the timelines, if the finished job's output has videos."""
+    has_videos = any(entry.is_video for entry in running.entries)
     return [_TimelineSection(running, sources)] if has_videos else []
 
 

@@ -18,13 +18,13 @@ from gwm.common.console import Progress
 from gwm.common.errors import UnitError
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
-from gwm.engine.planning import check_size
+from gwm.engine.planning import check_size, index_of
 from gwm.extras.recordings.students.records import serialise_student
 from gwm.extras.recordings.students.stages import CandidateFrame, Segment, SegmentGroup
 from gwm.formats import ownership
 from gwm.formats.camera_networks import CameraNetworks, distilled_input_px
 from gwm.io.listing import in_order
-from gwm.masks.plan_chunks import index_of, input_unit, numbered_unit
+from gwm.masks.plan_chunks import input_unit, numbered_unit
 from gwm.media.frames import all_frames
 from gwm.media.video import MissingFramesError
 from gwm.resume.units import InputVideo
@@ -53,7 +53,7 @@ class ModelTeacher:
         """Yields the segments of a video, with evenly spaced candidates. A short or unreadable video has none."""
         job = self._job
         with suppress(UnitError):
-            index = index_of(job, video.source)
+            index = index_of(video.source, job.config.decode)
             size_px = index.height_px, index.width_px
             check_size(video.source, *size_px, job.config.decode)
             video_id = numbered_unit(input_unit([video.source], job.unit_fingerprint), index)

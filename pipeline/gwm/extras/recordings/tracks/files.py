@@ -2,10 +2,8 @@
 
 HASH-MASKS.safetensors      the `DetectionParameters`; HASH stands for the video's name, and MASKS for its masks
 HASH-MASKS-UNIT.parquet     the detections in one shard's frames, so that a change of options repeats only the linking
-HASH-SHARDS[-OPTIONS]-v2    a marker that exactly these shards have their tracks, with the default options or these;
-                            without -v2, an earlier linker has made them
+HASH-SHARDS[-OPTIONS]-v2    a marker that exactly these shards have their tracks, with the default options or these
 MARKER-all                  the same for an instance head, whose objects without a track are in the columns too
-HASH.npz                    left by earlier versions where they were interrupted
 """
 
 from collections import defaultdict
@@ -25,12 +23,10 @@ from safetensors.numpy import load, save
 from gwm.common.errors import UnitError
 from gwm.common.fingerprint import digest, flatten
 from gwm.config import TracksConfig
-from gwm.extras.recordings.tracks.head_objects import UNTRACKED_OBJECTS_KEY
 from gwm.extras.recordings.videos import shards_by_video
 from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import ShardEntry, content_digest, parquet_bytes
-from gwm.formats.objects import ID_COLUMN, has_all_ids
 from gwm.formats.side_files import TRACKS, list_side_files, side_url
 from gwm.inputs.kinds import Source
 from gwm.io import storage
@@ -75,30 +71,21 @@ class VideoToTrack:
         """Returns the shards whose file of detections is missing."""
         return [entry for entry in self.entries if self.detections_url(entry) not in self.files]
 
-    def done_url(self, config: TracksConfig, *, by_earlier_linker: bool = False) -> str:
+    def done_url(self, config: TracksConfig) -> str:
         """Returns the URL of the marker that these shards were tracked with these options."""
-        version = "" if by_earlier_linker else "-v2"
         options = "" if config == TracksConfig() else f"-{digest(flatten(config))[:12]}"
         ending = "-all" if self.output.record.frames_as_stills else ""
-        return f"{self._done_prefix}{options}{version}{ending}"
-
-    def _markers(self, config: TracksConfig) -> set[str]:
-        return {self.done_url(config), self.done_url(config, by_earlier_linker=True)}
+        return f"{self._done_prefix}{options}-v2{ending}"
 
     def is_done(self, config: TracksConfig) -> bool:
-        """Tells whether it was tracked with these options. The earliest versions left no marker, so its shards tell."""
-        if self.files or config != TracksConfig():
-            return not self.files.isdisjoint(self._markers(config))
-        tables = (self.output.read_shard(entry.unit, [ID_COLUMN, "mask_rle"]) for entry in self.entries)
-        return all(
-            has_all_ids(table) and UNTRACKED_OBJECTS_KEY not in table.schema.metadata for table in tables
-        )
+        """Tells whether it was tracked with these options."""
+        return self.done_url(config) in self.files
 
     @property
     def has_other_options(self) -> bool:
         """Whether these shards have tracks that were made with other options than the defaults."""
-        default_markers = {self._done_prefix, *self._markers(TracksConfig())}
-        return any(url.startswith(self._done_prefix) for url in self.files - default_markers)
+        others = self.files - {self.done_url(TracksConfig())}
+        return any(url.startswith(self._done_prefix) for url in others)
 
     @cached_property
     def _done_prefix(self) -> str:

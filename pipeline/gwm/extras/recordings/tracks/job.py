@@ -3,10 +3,9 @@
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from gwm.common.console import Progress, counted, inform, say
-from gwm.config import SegmentConfig, TracksConfig
+from gwm.common.console import Progress, counted, say
+from gwm.config import TracksConfig
 from gwm.engine.executor import Stages
-from gwm.engine.job import Job
 from gwm.engine.job_run import JobRun
 from gwm.engine.workload import are_few
 from gwm.extras.recordings.tracks.files import VideoToTrack, videos_with_masks
@@ -17,12 +16,10 @@ from gwm.extras.recordings.tracks.stages import (
     TeachSeparator,
     TrackObjects,
 )
-from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import PartWriter
 from gwm.formats.side_files import SideFiles
 from gwm.inputs.kinds import Source
-from gwm.io.listing import in_order
 
 
 def track_videos(running: JobRun, sources: Iterable[Source]) -> dict[str, Any]:
@@ -33,8 +30,9 @@ def track_videos(running: JobRun, sources: Iterable[Source]) -> dict[str, Any]:
     job = running.job
     if not job.config.write_objects:
         return {}
-    videos, tracked = _by_state(job, sources)
-    _say_how_to_renew(job.config.tracks, tracked)
+    videos = [
+        video for video in videos_with_masks(job.output, sources) if not video.is_done(job.config.tracks)
+    ]
     _warn_of_omitted_options(job.config.tracks, videos)
     phases = _Phases(running)
     side_files = SideFiles(job.output)
@@ -99,37 +97,6 @@ def _warn_of_omitted_options(config: TracksConfig, videos: Sequence[VideoToTrack
             f"gwm: an earlier run tracked {counted(num_videos, 'video')} with tracks.* options that this run lacks. "
             "The defaults, which it uses instead, can give other track IDs; repeat the options to get the former ones."
         )
-
-
-def _say_how_to_renew(config: TracksConfig, tracked: Sequence[VideoToTrack]) -> None:
-    """Says how to replace the tracks of an earlier linker, which stay until the user asks for that."""
-    num_videos = sum(video.done_url(config) not in video.files for video in tracked)
-    if num_videos:
-        inform(
-            f"gwm: the tracks of {counted(num_videos, 'video')} stay as an earlier version made them, which counted "
-            "some objects twice. To link them anew, without segmenting again, rerun with a slightly changed option "
-            f"such as tracks.max_hidden_s={config.max_hidden_s + 0.1:g}."
-        )
-
-
-def _by_state(
-    job: Job[SegmentConfig], sources: Iterable[Source]
-) -> tuple[list[VideoToTrack], list[VideoToTrack]]:
-    """Divides the videos with masks into untracked and tracked ones. A tracked one without a marker file gets one."""
-
-    def is_tracked(video: VideoToTrack) -> bool:
-        if not video.is_done(job.config.tracks):
-            return False
-        if not video.files:
-            marker = video.done_url(job.config.tracks, by_earlier_linker=True)
-            ownership.write_bytes(marker, b"\n", ownership.proven)
-        return True
-
-    videos = [*videos_with_masks(job.output, sources)]
-    states = [*zip(videos, in_order(is_tracked, videos), strict=True)]
-    return [video for video, is_done in states if not is_done], [
-        video for video, is_done in states if is_done
-    ]
 
 
 def are_few_undetected(output: Dataset, config: TracksConfig, sources: Iterable[Source]) -> bool:

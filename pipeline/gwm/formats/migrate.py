@@ -1,0 +1,156 @@
+"""Knows the formats of earlier versions, and converts them in memory, so that the rest of gwm knows today's only.
+
+An earlier output whose format is today's gets today's version number, and goes on. Any other is *closed*: it keeps its
+number, and can be read, scored, exported and trained on, but nothing is written into it.
+"""
+
+import posixpath
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
+
+from gwm.formats import manifest, ownership
+from gwm.formats.manifest import READERS, ShardEntry, name_digest
+from gwm.formats.ownership import receipts
+from gwm.inputs.kinds import TIFF_SUFFIXES, suffix_of
+from gwm.inputs.tables import LIST_SUFFIXES
+from gwm.io import storage
+from gwm.io.listing import in_order
+from gwm_model.config import CONFIG_FILE
+
+FORMAT_VERSION = 3
+"""The `schema_version` of a new dataset.json. It rises when columns, file names or the identity of units change."""
+VERSIONS_WITH_FLAGS = (1, 2)
+"""The versions of gwm 0.1.0, each of whose releases added flags to dataset.json instead of raising the number."""
+FLAGS_OF_ALL = ("samples", "layouts", "recordings", "tiff_axes", "tiff_assumptions")
+FLAGS_OF_VIDEOS = ("frames_as_shown", "times_as_shown")
+FLAGS = {
+    "flow": (*FLAGS_OF_ALL, *FLAGS_OF_VIDEOS, "keyframes"),
+    "masks": (*FLAGS_OF_ALL, *FLAGS_OF_VIDEOS, "auto_int8", "keys", "times", "object_scores", "few_shapes"),
+    "model": (*FLAGS_OF_ALL, "probe", "steps_follow_batch", "teacher", "light_detector"),
+}
+"""The flags without which an output of each kind is closed."""
+KEYS = (
+    "kind",
+    "schema_version",
+    "fingerprint",
+    "config",
+    "root",
+    "shared",
+    "method",
+    "kept_types",
+    "listing",
+    "stamps",
+)
+"""The keys of dataset.json that mean today what they always meant."""
+CONTINUED_ARCHITECTURES = frozenset({"residual", "maskformer", "unet", "linear"})
+"""An unfinished training of 0.1.0 goes on only with these. Remove one when its checkpoints no longer fit."""
+RESIDUAL_OPTIONS = {
+    "segmenter.backbone.name": "vit_small_patch14_dinov2.lvd142m",
+    "segmenter.backbone.blocks": "[7, 11]",
+    "segmenter.backbone.features": "tokens",
+    "segmenter.backbone.frozen": True,
+    "segmenter.num_masks": 2,
+    "segmenter.decoder_layers": 6,
+    "segmenter.image_skip": True,
+    "segmenter.reduced_channels": None,
+}
+"""The options with which `architecture=auto` meant the residual head in 0.1.0. With any others, it meant MaskFormer."""
+
+
+def migrated(record: dict[str, Any], output: str) -> dict[str, Any]:
+    """Returns the content of an output's dataset.json with today's keys."""
+    if record.get("schema_version") not in VERSIONS_WITH_FLAGS:
+        return record
+    today = {key: record[key] for key in KEYS if key in record}
+    if record["kind"] == "masks":
+        today.setdefault("method", 1)
+    if _goes_on(record, output):
+        return today | {"schema_version": FORMAT_VERSION}
+    if not record.get("layouts"):  # a list named whole videos
+        today["config"] = record["config"] | {"decode.clip_column": "none"}
+    return today
+
+
+def _goes_on(record: Mapping[str, Any], output: str) -> bool:
+    """Whether an output of 0.1.0 has today's format."""
+    kind = record["kind"]
+    if kind not in FLAGS or not all(record.get(flag) for flag in FLAGS[kind]):
+        return False
+    if kind == "masks":
+        return bool(record.get("names_apart")) or (_stays_inside_root(record) and _has_receipts(output))
+    if kind == "model":
+        return _training_goes_on(record, output)
+    return True
+
+
+def _stays_inside_root(record: Mapping[str, Any]) -> bool:
+    """Whether masks are of one job without a list. Otherwise, two of their inputs may have got one file name."""
+    is_of_list = suffix_of(record["config"]["images"]) in LIST_SUFFIXES
+    return not (record.get("shared", True) or is_of_list)
+
+
+def _training_goes_on(record: Mapping[str, Any], output: str) -> bool:
+    """Whether the checkpoints and labels of a model's output fit today's training."""
+    config = record["config"]
+    architecture = _architecture(config)
+    if architecture not in CONTINUED_ARCHITECTURES and not storage.exists(storage.join(output, CONFIG_FILE)):
+        return False
+    if record.get("frame_shape"):
+        return True
+    # Until that flag, only the residual head was trained in the frames' shape. An initial model may have another head.
+    has_initial_model = config.get("initial_model_sha256") or config.get("model_sha256")
+    return architecture == "residual" and not has_initial_model and _has_receipts(output)
+
+
+def _architecture(config: Mapping[str, Any]) -> str:
+    """Returns the architecture that a model's recorded options meant in 0.1.0."""
+    architecture: str = config.get("segmenter.architecture", "auto")
+    if architecture != "auto":
+        return architecture
+    is_residual = all(config.get(name, value) == value for name, value in RESIDUAL_OPTIONS.items())
+    return "residual" if is_residual else "maskformer"
+
+
+def _has_receipts(output: str) -> bool:
+    """Whether an output has recorded which files are its own from its start. If not, it could replace none of them."""
+    return bool(receipts.receipts_of(output, ownership.RECORD))
+
+
+class DoubtfulVideos(NamedTuple):
+    """The names of those videos of a closed output whose masks or flow may be of other frames than gwm reads today."""
+
+    stacks: set[str]
+    """TIFF stacks, of which nothing tells whether they were misread."""
+    numbered: set[str]
+    """Videos whose frames were numbered differently if their index `is_revised`."""
+
+
+def doubtful_videos(output: str, entries: Iterable[ShardEntry]) -> DoubtfulVideos:
+    """Finds the videos that an earlier version may have misread, and that no rerun of 0.1.0 has checked since."""
+    record = storage.read_json(storage.join(output, ownership.RECORD))
+    doubtful = DoubtfulVideos(set(), set())
+    if record.get("schema_version") not in VERSIONS_WITH_FLAGS:
+        return doubtful
+    inputs = {entry.source: entry.input_name for entry in entries if entry.is_video}
+    if not record.get("tiff_assumptions"):
+        digests = _checked_tiffs(output)
+        doubtful.stacks.update(
+            video
+            for video, name in inputs.items()
+            if suffix_of(video) in TIFF_SUFFIXES and name_digest(f"assumptions\0{name}") not in digests
+        )
+    if not record.get("frames_as_shown"):
+        folder = storage.join(output, manifest.FOLDER, "checked")
+        markers = {posixpath.basename(url) for url in storage.list_folder(folder)}
+        doubtful.numbered.update(
+            video for video, name in inputs.items() if name_digest(name).hex() not in markers
+        )
+    return doubtful
+
+
+def _checked_tiffs(output: str) -> set[bytes]:
+    """Returns the digests of the inputs whose TIFFs a rerun has read again. Each file holds several in a row."""
+    size = len(name_digest(""))
+    urls = storage.list_folder(storage.join(output, manifest.FOLDER, "checked-tiffs"))
+    contents = in_order(storage.read_bytes, urls, READERS)
+    return {content[start : start + size] for content in contents for start in range(0, len(content), size)}
