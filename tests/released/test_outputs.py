@@ -1,0 +1,330 @@
+"""Whatever a release has stored opens whole, and a rerun on it goes on, or says what to do and changes nothing."""
+
+import json
+import re
+from collections.abc import Callable
+from dataclasses import replace
+from io import BytesIO
+from pathlib import Path, PurePosixPath
+from typing import Any, NamedTuple
+
+import botocore.session
+import numpy as np
+import pyarrow.parquet as pq
+import pytest
+from PIL import Image
+from pycocotools import mask as coco
+
+from gwm.cli.main import main
+from gwm.common.console import say_once
+from gwm.common.errors import DONE, PARTIAL
+from gwm.formats.flow_reader import FrameReader, open_flow_dataset
+from gwm.io import storage
+from gwm.resume.verify import verify
+from gwm.training import loop
+from gwm_model.detector import examples
+from tests.helpers.released import LATEST, RELEASED
+from tests.helpers.trainings import skip_sam
+from tests.released.table import CLOSED, ROWS, Folder, Row, cases
+
+pytestmark = pytest.mark.usefixtures("without_ray")
+
+BRIEF_TRAINING = "num_steps=2 batch_size=2 instance_steps=0"
+SMALL_UNET = (
+    "segmenter.architecture=unet segmenter.height_px=32 segmenter.width_px=32 segmenter.hidden_channels=8"
+)
+REFUSAL = re.compile(
+    r"gwm: (\S+) was made by an earlier gwm and stays readable, but cannot be continued: choose a new output"
+    r"(?:, and add (\S+) to keep what it has learned)?\.\n"
+)
+
+
+class Result(NamedTuple):
+    code: int
+    summary: dict[str, Any]
+    messages: str
+
+
+Run = Callable[..., Result]
+
+
+def of_command(*names: str) -> list[tuple[Folder, Row]]:
+    return [(folder, row) for folder, row in ROWS if row.command.split()[0] in names]
+
+
+MASKS = [(folder, row) for folder, row in of_command("segment") if (folder.path_of(row) / "shards").exists()]
+MODELS = [
+    (folder, row)
+    for folder, row in of_command("train", "adapt", "distill")
+    if row.advice or row.new_units is not CLOSED
+]
+REFUSED = [(folder, row) for folder, row in ROWS if row.new_units is CLOSED]
+CONTINUED = [(folder, row) for folder, row in ROWS if row.new_units is not CLOSED]
+GROWING = [
+    (folder, row)
+    for folder, row in ROWS
+    if folder.path_of(row) in {LATEST / name for name in ("flow", "masks", "video-masks", "learned")}
+]
+
+
+@pytest.fixture
+def root(
+    request: pytest.FixtureRequest, folder: Folder, row: Row, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> str:
+    """A folder, or as a parameter `s3` a bucket, with the row's output and all that its command reads."""
+    if row.tier == "slow":
+        request.getfixturevalue("dinov2_weights")
+    monkeypatch.setattr("gwm.cli.unfinished.SILENT_AFTER_S", 0)  # killed jobs were on another machine
+    monkeypatch.chdir(tmp_path)
+    is_on_s3 = getattr(request, "param", "disk") == "s3"
+    url = request.getfixturevalue("s3").url if is_on_s3 else str(tmp_path / "project")
+    folder.restore(row, url)
+    return url
+
+
+@pytest.fixture
+def run(root: str, capfd: pytest.CaptureFixture[str]) -> Run:
+    """Runs a command as people type it, with `@` for the root. Some of its inputs may fail."""
+
+    def command(line: str, *, may_fail: bool = False) -> Result:
+        words = [word.replace("@", f"{root}/") for word in line.split()]
+        if words[0] not in ("prepare", "export", "verify"):
+            words.append("report.num_samples=0")
+        capfd.readouterr()
+        say_once.cache_clear()
+        code = main(words)
+        printed = capfd.readouterr()
+        assert may_fail or code in (DONE, PARTIAL), printed.err
+        return Result(code, {} if may_fail else json.loads(printed.out.splitlines()[-1]), printed.err)
+
+    return command
+
+
+@pytest.fixture
+def steps(monkeypatch: pytest.MonkeyPatch) -> list[dict[str, float]]:
+    """The values of the training steps. Those after the sixth, which would show no more, only repeat it."""
+    train_step, taken = loop.train_step, list[dict[str, float]]()
+
+    def step(*given: Any, **named: Any) -> dict[str, float]:
+        taken.append(train_step(*given, **named) if len(taken) < 6 else taken[-1])
+        return dict(taken[-1])
+
+    monkeypatch.setattr(loop, "train_step", step)
+    return taken
+
+
+def stored_rows(output: str) -> list[dict[str, Any]]:
+    """Reads the rows of an output without gwm's readers."""
+    shards = storage.list_files(f"{output}/shards")
+    return [row for url in shards for row in pq.read_table(BytesIO(storage.read_bytes(url))).to_pylist()]
+
+
+def stored_masks(output: str) -> dict[tuple[str, int | None], np.ndarray]:
+    return {
+        (row["source"], row["frame_index"]): coco.decode(
+            {"size": [row["height_px"], row["width_px"]], "counts": row["mask_rle"]}
+        )
+        > 0
+        for row in stored_rows(output)
+        if row["mask_rle"]
+    }
+
+
+def versions_of(url: str) -> dict[str, Any]:
+    """Returns what changes whenever a file in a folder or bucket is written, or on a disk one is added or deleted."""
+    if storage.is_local(url):
+        return {str(path): path.stat().st_mtime_ns for path in (Path(url), *Path(url).rglob("*"))}
+    bucket, _, prefix = url.removeprefix("s3://").partition("/")
+    listing = (
+        botocore.session.get_session().create_client("s3").list_objects_v2(Bucket=bucket, Prefix=f"{prefix}/")
+    )
+    return {each["Key"]: (each["ETag"], each["LastModified"]) for each in listing["Contents"]}
+
+
+def shard_versions(output: str) -> dict[str, Any]:
+    return {
+        name: each
+        for name, each in versions_of(output).items()
+        if re.search(r"/shards/|\.safetensors$", name)
+    }
+
+
+def assert_similar(old: np.ndarray, new: np.ndarray) -> None:
+    assert (
+        old != new
+    ).sum() <= 0.1 * old.sum()  # CPUs differ in their last digits, and versions in their resizing
+
+
+def test_the_table_has_every_stored_output() -> None:
+    listed = {folder.path_of(row) for folder, row in ROWS} | {LATEST / "tiny-model"}
+    assert [record for record in RELEASED.rglob("dataset.json") if listed.isdisjoint(record.parents)] == []
+    assert len({folder.stored.partition("/")[0] for folder, _ in ROWS}) == 12
+
+
+@pytest.mark.parametrize(("folder", "row"), cases(of_command("prepare")))
+def test_flow_is_read_exported_and_trained_on(row: Row, root: str, run: Run) -> None:
+    output = f"{root}/{row.output}"
+    before, rows = versions_of(output), stored_rows(output)
+    reader = FrameReader(open_flow_dataset(output))
+    frames = [reader.read(frame_id) for frame_id in range(reader.flow.num_frames)]
+    assert len(frames) == len(rows) > 0
+    assert any(frame.flow.any() for frame in frames)
+
+    run(f"export {output} @flo format=flo")
+    assert len([*Path(root, "flo").rglob("*.flo")]) == sum(frame.has_flow.sum() for frame in frames)
+    assert run(f"train {output} @trained {SMALL_UNET} {BRIEF_TRAINING}").summary["steps"] == 2
+    assert versions_of(output) == before
+
+
+def write_as_truth(masks: dict[tuple[str, int | None], np.ndarray], folder: Path) -> None:
+    """Writes the masks of still images and of videos as two datasets, `images` and `fbms59`."""
+    for (source, frame), mask in masks.items():
+        path = PurePosixPath(source.replace("../", ""))
+        if frame is None:
+            files = (
+                folder / "images/images" / path.with_suffix(".jpg"),
+                folder / "images/masks" / path.with_suffix(".png"),
+            )
+        else:
+            name = f"{path.stem if path.suffix in ('.mp4', '.mkv') else path.name}/{frame:05d}"
+            files = folder / f"fbms59/JPEGImages/{name}.jpg", folder / f"fbms59/Annotations/{name}.png"
+        for file in files:
+            file.parent.mkdir(parents=True, exist_ok=True)
+            Image.fromarray(mask.astype(np.uint8) * 255).save(file)
+
+
+@pytest.mark.parametrize(("folder", "row"), cases(MASKS))
+def test_masks_are_scored_and_exported(row: Row, root: str, run: Run) -> None:
+    output = f"{root}/{row.output}"
+    before, masks = versions_of(output), stored_masks(output)
+    write_as_truth(masks, Path(root, "own-truth"))
+    scores = [
+        run(f"evaluate {output} {truth} dataset={truth.name} output=@scores-{truth.name}").summary
+        for truth in Path(root, "own-truth").iterdir()
+    ]
+    assert sum(each["frames"] for each in scores) == len(masks) > 0
+    assert {each["j_mean"] for each in scores} == {1}
+
+    run(f"export {output} @png format=png")
+    areas = [np.count_nonzero(Image.open(file)) for file in Path(root, "png").rglob("*.png")]
+    assert sorted(areas) == sorted(mask.sum() for mask in masks.values())
+    assert versions_of(output) == before
+
+
+@pytest.mark.parametrize(
+    ("folder", "row"), cases([each for each in MASKS if each[1].output != "signed-masks"], at_least="variant")
+)
+def test_the_originals_of_masks_are_found_unless_they_were_misread(row: Row, root: str, run: Run) -> None:
+    result = run(f"export @{row.output} @pairs format=images")
+    assert sorted(
+        re.findall(r"gwm: (\S+) is left out, .*: segment it into a new output\.", result.messages)
+    ) == [*row.left_out]
+    kept = [
+        source
+        for source, frame in stored_masks(f"{root}/{row.output}")
+        if frame is None or source not in row.left_out
+    ]
+    assert result.summary["images"] == len(kept)
+    assert "new input" not in result.messages or row.new_units is not CLOSED
+
+
+@pytest.mark.parametrize(("folder", "row"), cases(MODELS))
+def test_models_and_checkpoints_segment(row: Row, root: str, run: Run) -> None:
+    before = versions_of(f"{root}/{row.output}")
+    summary = run(f"segment {LATEST}/photos @new model=@{row.output} write_files=false").summary
+    assert (summary["images"], summary["errors"]) == (3, 0)
+    assert versions_of(f"{root}/{row.output}") == before
+
+
+@pytest.mark.parametrize(("folder", "row"), cases(REFUSED))
+def test_a_closed_output_is_refused_unchanged_and_the_advice_works(
+    row: Row,
+    root: str,
+    run: Run,
+    steps: list[dict[str, float]],
+    request: pytest.FixtureRequest,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    output = f"{root}/{row.output}"
+    before = versions_of(output)
+    refused = run(row.command, may_fail=True)
+    sentence = REFUSAL.fullmatch(refused.messages)
+    assert (refused.code, sentence and sentence.groups("")) == (
+        1,
+        (output, row.advice.replace("@", f"{root}/")),
+    )
+    if Path(output, "shards").exists():
+        assert REFUSAL.fullmatch(run(f"verify {output} --repair", may_fail=True).messages)
+        verify(output)
+
+    command, inputs, _, *options = row.command.split()
+    if row.output == "half-learned":
+        monkeypatch.setenv(
+            "GWM_RAFT_WEIGHTS", str(request.getfixturevalue("test_data") / "weights/raft-small.pth")
+        )
+    monkeypatch.setattr(examples, "FIT", replace(examples.FIT, num_composites=2, num_steps=2))
+    monkeypatch.setattr(examples, "load_sam", skip_sam)
+    briefly = BRIEF_TRAINING if command == "train" else ""
+    summary = run(f"{command} {inputs} @new {' '.join(options)} {row.advice} {briefly}").summary
+    assert summary["units"]["done"] > 0
+    assert versions_of(output) == before
+    if row.has_same_masks:
+        today = stored_masks(f"{root}/new")
+        for key, mask in stored_masks(output).items():
+            assert_similar(mask, today[key])
+
+
+ON_S3 = [
+    pytest.param(folder, row, "s3", id=f"{folder.stored}/{row.output}-s3", marks=pytest.mark.slow)
+    for folder, row in CONTINUED
+    if folder.path_of(row).parent == LATEST
+]
+ON_DISK = [pytest.param(*case.values, "disk", id=case.id, marks=case.marks) for case in cases(CONTINUED)]
+
+
+@pytest.mark.parametrize(("folder", "row", "root"), [*ON_DISK, *ON_S3], indirect=["root"])
+def test_a_rerun_goes_on_and_repeats_nothing(
+    row: Row, root: str, run: Run, steps: list[dict[str, float]]
+) -> None:
+    output = f"{root}/{row.output}"
+    before = shard_versions(output)
+    assert run(row.command).summary["units"]["done"] == row.new_units
+    assert before.items() <= shard_versions(output).items()
+    is_stopped_training = row.command.startswith("train") and row.new_units
+    assert len(steps) == (2 if is_stopped_training else 0)
+    if is_stopped_training:
+        whole = LATEST / row.output.removeprefix("killed-")
+        resumed, expected = (
+            [each["loss"] for each in storage.read_json(f"{url}/metrics.json")] for url in (output, whole)
+        )
+        assert resumed == pytest.approx(expected, rel=0.02)
+    if storage.is_folder(f"{output}/shards"):
+        assert verify(output) == []
+    assert run(row.command).summary["units"]["done"] == 0
+
+
+@pytest.mark.parametrize("root", ["disk", pytest.param("s3", marks=pytest.mark.slow)], indirect=True)
+@pytest.mark.parametrize(("folder", "row"), cases(GROWING, at_least="variant"))
+def test_an_output_grows_by_a_copy_of_an_input_and_by_another_job(row: Row, root: str, run: Run) -> None:
+    command, inputs, _, *options = row.command.split()
+    output, name = f"{root}/{row.output}", "sound.mp4" if inputs == "@videos" else "three.jpg"
+    before, num_rows = shard_versions(output), len(stored_rows(output))
+    content = storage.read_bytes(f"{root}/{inputs[1:]}/{name}")
+    storage.write_bytes(f"{root}/{inputs[1:]}/copy-{name}", content)
+    storage.write_bytes(f"{root}/later/{name}", content)
+    units_each = 2 if inputs == "@videos" else 1
+    assert run(row.command).summary["units"]["done"] == units_each
+    own_model = "model=@learned/model" if row.output == "learned" else ""
+    assert (
+        run(f"{command} @later {output} {' '.join(options)} {own_model}").summary["units"]["done"]
+        == units_each
+    )
+
+    assert before.items() < shard_versions(output).items()
+    assert len(stored_rows(output)) == num_rows + 2 * (8 if inputs == "@videos" else 1)
+    assert verify(output) == []
+    if command == "segment":
+        masks = stored_masks(output)
+        for source, frame in masks:
+            if source == name:
+                assert_similar(masks[name, frame], masks[f"copy-{name}", frame])
