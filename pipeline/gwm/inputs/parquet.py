@@ -20,6 +20,8 @@ BYTES_COLUMNS = ("image", "jpg", "jpeg", "png", "webp", "img", "image_bytes", "v
 """The usual names of columns with embedded files, likeliest first. Other columns are recognised by their content."""
 KEY_COLUMNS = (KEY, "id", "image_id")
 """The names of columns with a row's key, in order of preference. The first also means WebDataset's `__key__`."""
+PIXEL_COLUMNS = (*BYTES_COLUMNS, "pixels", "pixel_values")
+"""The names under which an array of any numbers counts as a decoded image. An array of uint8 does under any name."""
 BUFFER_BYTES = 2**20
 FILES_AT_ONCE, ROWS_AT_ONCE = 8, 4096
 """The number of rows per batch, with and without embedded files."""
@@ -75,6 +77,11 @@ class ParquetReader:
             name for name in found if name.lower() not in BYTES_COLUMNS and self._kind_by_content(name)
         )
 
+    @cached_property
+    def pixel_columns(self) -> list[str]:
+        """The columns with decoded images, which gwm does not read."""
+        return [field.name for field in self._file.schema_arrow if _holds_pixels(field)]
+
     def holds_text(self, column: str) -> bool:
         """Whether a column has strings, or lists of them."""
         kind = next(field.type for field in self._file.schema_arrow if field.name == column)
@@ -97,8 +104,10 @@ class ParquetReader:
         return chosen or columns[0], notes
 
     def why_no_files(self) -> str | None:
-        """Returns an error message if a column has several images or videos per row, else None."""
+        """Returns an error message if a column has decoded images, or several images or videos per row, else None."""
         for field in self._file.schema_arrow:
+            if _holds_pixels(field):
+                return f"its column {field.name} holds decoded pixels: encode each image as JPEG or PNG"
             if not _holds_bytes(field.type) and _has_bytes_below(field.type):
                 return f"its column {field.name} has a list of images in each row: give each image a row of its own"
         return None
@@ -180,6 +189,22 @@ def _holds_bytes(kind: pa.DataType) -> bool:
 def _has_bytes_below(kind: pa.DataType) -> bool:
     below = (kind.field(number).type for number in range(kind.num_fields))
     return any(_holds_bytes(each) or _has_bytes_below(each) for each in below)
+
+
+def _holds_pixels(field: pa.Field) -> bool:
+    """Whether a column has decoded images, as Daft, Spark, Ray and Arrow's tensors store them."""
+    kind = getattr(field.type, "storage_type", field.type)
+    if _holds_bytes(kind):
+        return False
+    if pa.types.is_struct(kind) and kind.get_field_index("data") >= 0:
+        if kind.get_field_index("height") >= 0:
+            return True
+        kind = kind.field("data").type
+    item = kind
+    while pa.types.is_nested(item) and not pa.types.is_struct(item):
+        item = item.field(0).type
+    is_array = item != kind and (pa.types.is_integer(item) or pa.types.is_floating(item))
+    return bool(is_array and (pa.types.is_uint8(item) or field.name.lower() in PIXEL_COLUMNS))
 
 
 def _content_and_path(value: Any) -> tuple[bytes | None, str | None]:

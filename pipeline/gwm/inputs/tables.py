@@ -16,7 +16,7 @@ from gwm.config import DecodeLimits
 from gwm.inputs.columns import partition_columns
 from gwm.inputs.file_column import FILE_NAMES, LIST_COLUMNS, chosen_column, first_text, names_a_file
 from gwm.inputs.files import held_reader, open_input, parser_errors, shown
-from gwm.inputs.headings import headings_for
+from gwm.inputs.headings import heading_for, headings_for
 from gwm.inputs.kinds import PARQUET, is_web, member_at, suffix_of
 from gwm.inputs.parquet import ParquetReader
 from gwm.inputs.sandbox import sandboxed
@@ -139,12 +139,13 @@ def _head_of_parquet(url: str, wanted: str | None) -> tuple[list[str], list[list
         if not reader.names:
             raise UnitError("it has no columns")
         check_width(len(reader.names))
-        known = headings_for(LIST_COLUMNS, reader.names)
+        usable = [name for name in reader.names if name not in reader.pixel_columns]
+        if not usable or (wanted and heading_for(wanted, reader.pixel_columns)):
+            raise UnitError(reader.why_no_files())
+        known = headings_for(LIST_COLUMNS, usable)
         is_named = wanted or known
         names = [
-            name
-            for name in reader.names
-            if wanted or not is_named or name in known or reader.holds_text(name)
+            name for name in usable if wanted or not is_named or name in known or reader.holds_text(name)
         ]
         first = (
             None

@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
@@ -208,6 +209,37 @@ def test_a_column_with_lists_of_images_is_refused(form: str, jpegs: list[bytes],
     pq.write_table(pa.table({"id": ["a"], name: [[image, image]]}), tmp_path / "a.parquet")
     with pytest.raises(GwmError, match=f"its column {name} has a list .*: give each image a row of its own"):
         next(find_images(str(tmp_path / "a.parquet"), archives=True))
+
+
+PIXELS = np.zeros((1, 2, 2, 3), np.uint8)
+FLAT = pa.array([PIXELS.ravel()])
+
+
+@pytest.mark.parametrize("name", ["image", "pixels"])
+@pytest.mark.parametrize(
+    "cells",
+    [
+        pytest.param(pa.StructArray.from_arrays([FLAT, [2], [2]], ["data", "height", "width"]), id="Daft"),
+        pytest.param([{"height": 2, "width": 2, "nChannels": 3, "data": PIXELS.tobytes()}], id="Spark"),
+        pytest.param(pa.StructArray.from_arrays([FLAT, [[2, 2, 3]]], ["data", "shape"]), id="Ray"),
+        pytest.param(pa.FixedShapeTensorArray.from_numpy_ndarray(PIXELS), id="Arrow"),
+        pytest.param((PIXELS / 255).tolist(), id="nested lists"),
+    ],
+)
+def test_decoded_images_are_refused_unless_a_column_names_their_files(
+    name: str, cells: Any, tmp_path: Path
+) -> None:
+    file = tmp_path / "a.parquet"
+    for others, limits in [
+        ({}, DecodeLimits()),
+        ({"id": ["a"]}, DecodeLimits()),
+        ({"id": ["a"]}, DecodeLimits(url_column=name)),
+    ]:
+        pq.write_table(pa.table({**others, name: cells}), file)
+        with pytest.raises(GwmError, match=f"its column {name} holds decoded pixels: encode each image"):
+            next(find_images(str(file), archives=True, limits=limits))
+    pq.write_table(pa.table({name: cells, "file_name": ["a.jpg"]}), file)
+    assert [source.name for source in find_images(str(file), archives=True)] == ["a.jpg"]
 
 
 def test_noai_images_are_skipped_and_counted(run_segment: Any, jpegs: list[bytes], tmp_path: Path) -> None:
