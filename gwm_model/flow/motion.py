@@ -48,6 +48,7 @@ class Basis(NamedTuple):
 
 
 @lru_cache(maxsize=8)
+@torch.inference_mode(False)  # a later training could not use tensors of that mode
 def motion_basis(motion: Motion, height: int, width: int, device: torch.device, dtype: torch.dtype) -> Basis:
     """Returns the polynomial terms of `motion` on a pixel grid. Raises ValueError for an unknown motion.
 

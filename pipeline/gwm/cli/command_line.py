@@ -9,7 +9,7 @@ from gwm.cli.places import FORMATS, RESULTS, TABLES, beside, first_value, input_
 from gwm.cli.schema import CONFIGS, PLACES
 from gwm.common.console import REFUSED, inform, printable
 from gwm.common.errors import GwmError
-from gwm.common.load_config import TO_BE_GIVEN, load_config, merged_values
+from gwm.common.load_config import NO_OPTIONS, TO_BE_GIVEN, Options, load_config, merged_values
 from gwm.config import DecodeLimits
 from gwm.formats.dataset import kind_of
 from gwm.formats.output_kinds import check_kind
@@ -28,24 +28,35 @@ LINE_SHOWN = 40
 
 
 def read_command_line(command: str, path: str | None, words: Sequence[str], *, is_here: bool = True) -> Any:
-    """Returns the config that a file and the arguments give. If no output is named, derives and prints one.
+    """Returns the config that a file and the arguments give, as `read_config` does."""
+    return read_config(command, path, with_keys(command, words), is_here=is_here)
+
+
+def read_config(
+    command: str,
+    path: str | None,
+    words: Sequence[str],
+    options: Options = NO_OPTIONS,
+    *,
+    is_here: bool = True,
+) -> Any:
+    """Returns the config that a file, `key=value` arguments and Python values give. It names a missing output.
 
     Raises GwmError for mistakes. Checks that read files run only if `is_here`: the command will run on this machine.
     """
-    words = with_keys(command, words)
-    values = merged_values(CONFIGS[command], path, words)
+    values, derived = merged_values(CONFIGS[command], path, words, options), {}
     for name, keys in PLACES[command].items():
         if "output" not in keys and first_value(values, keys) is None:
             usage = f"gwm {command} {' '.join(PLACES[command])}"
             raise GwmError(f"{name} is missing: the usage is {usage}, and gwm {command} --help has examples.")
     if command == "export" and values["format"] == TO_BE_GIVEN:
         values["format"] = _format_of(values["output"], has_masks=values["masks"] is not None)
-        words.append(f"format={values['format']}")
+        derived["format"] = values["format"]
     has_no_output = values["output"] == TO_BE_GIVEN
     if has_no_output:
         source = str(first_value(values, next(iter(PLACES[command].values()))))
-        words.append(f"output={beside(source, _ending(command, values))}")
-    config = load_config(CONFIGS[command], path, words)
+        derived["output"] = beside(source, _ending(command, values))
+    config = load_config(CONFIGS[command], path, words, {**options, **derived})
     if is_here:
         _refuse_mistakes(command, config)
     if has_no_output:

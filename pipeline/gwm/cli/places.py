@@ -68,9 +68,9 @@ def with_keys(command: str, words: Sequence[str]) -> list[str]:
             "option needs its key and an equals sign before its value."
         )
     return [
-        f"{key_of(choice, place)}={_tidy(place)}" for choice, place in zip(free, places, strict=False)
+        f"{key_of(choice, place)}={tidy_path(place)}" for choice, place in zip(free, places, strict=False)
     ] + [
-        f"{key}={_tidy(value)}" if key in PATHS and value else f"{key}={value}"
+        f"{key}={tidy_path(value)}" if key in PATHS and value else f"{key}={value}"
         for key, _, value in (word.partition("=") for word in named)
     ]
 
@@ -146,7 +146,7 @@ def key_of(choices: tuple[str, ...], place: str) -> str:
     return kind if kind in choices else choices[0]
 
 
-def _tidy(place: str) -> str:
+def tidy_path(place: str) -> str:
     """Normalises a path or URL: drops a trailing slash, and converts Windows separators to forward slashes."""
     return (
         place.rstrip("/")

@@ -11,8 +11,9 @@ import typer
 
 from gwm import config
 from gwm.common import placement
+from gwm.common.config_files import EXTENDS
 from gwm.common.errors import GwmError
-from gwm.common.load_config import EXTENDS, type_adapter
+from gwm.common.load_config import type_adapter
 
 CONFIGS: dict[str, Any] = {
     "prepare": config.PrepareConfig,

@@ -30,8 +30,10 @@ MAX_ROW_CLIPS = 100_000
 
 # Configs
 
-MAX_CONFIG_BYTES = 1 * MIB
-"""The largest YAML file of options."""
+MAX_CONFIG_BYTES = 256 * KIB
+"""The largest YAML file of options, also with its aliases written out. Parsing that much takes up to a few seconds."""
+MAX_CONFIG_DEPTH = 20
+"""The deepest nesting of a config's sections and lists."""
 
 # Labels, predictions and regions
 

@@ -11,7 +11,7 @@ import platform
 import re
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from pathlib import Path
 
@@ -79,6 +79,23 @@ def keeping_torch_settings() -> Iterator[None]:
         if multiplies_in_tf32:
             torch.backends.cuda.matmul.allow_tf32 = True
         torch.backends.cuda.enable_cudnn_sdp(uses_cudnn_attention)
+
+
+@contextmanager
+def default_torch_modes() -> Iterator[None]:
+    """Suspends the modes of torch that a caller has set: gradients are on, and tensors are float32 on the CPU."""
+    import torch
+
+    with ExitStack() as modes:
+        modes.enter_context(torch.inference_mode(False))
+        modes.enter_context(torch.enable_grad())  # type: ignore[no-untyped-call]
+        for device_type in filter(torch.is_autocast_enabled, ("cpu", "cuda")):
+            modes.enter_context(torch.autocast(device_type, enabled=False))
+        if torch.get_default_device().type != "cpu":  # this context slows every call of torch
+            modes.enter_context(torch.device("cpu"))
+        modes.callback(torch.set_default_dtype, torch.get_default_dtype())
+        torch.set_default_dtype(torch.float32)
+        yield
 
 
 @cache

@@ -19,7 +19,7 @@ from torch import Tensor
 from torch.nn import Module
 
 from gwm.common.errors import GwmError
-from gwm.common.load_config import as_overrides, load_config
+from gwm.common.load_config import load_config
 from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.model import Model, fresh_segmenter
@@ -115,8 +115,8 @@ def segmenter_of(output: str, checkpoint: Checkpoint) -> Segmenter:
             f"copy that model's {CONFIG_FILE} and {WEIGHTS_FILE} to {initial}."
         )
     else:
-        values = {key: value for key, value in record.section("segmenter").items() if value is not None}
-        segmenter = fresh_segmenter(load_config(SegmenterConfig, None, [*as_overrides(values)]))
+        words = [f"{key}={value}" for key, value in record.section("segmenter").items() if value is not None]
+        segmenter = fresh_segmenter(load_config(SegmenterConfig, None, words))
     stored = load(checkpoint.content)
     weights = {name.removeprefix("weights."): stored[name] for name in stored if name.startswith("weights.")}
     if checkpoint.has_probe and segmenter.residual_head is not None:

@@ -1,6 +1,7 @@
 """Reads and writes dataset.json, which says how an output was made."""
 
 import json
+import posixpath
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, TypeVar
@@ -168,12 +169,13 @@ def parse_record(encoded: bytes, output: str) -> DatasetRecord:
     """Parses an output's dataset.json, whichever version of gwm wrote it."""
     found = migrated(json.loads(encoded), output)
     values = {**found["config"]}
+    root = str(found.get("root", ""))
     return DatasetRecord(
         kind=found["kind"].strip(),
         schema_version=int(found.get("schema_version", 0)),
         fingerprint=found.get("fingerprint", ""),
         values=values,
-        root=str(found.get("root", "")),
+        root=root,
         naming="stem" if "names" in values else "full",
         method=found.get("method", MASK_METHOD),
         kept_types=tuple((name, kind) for name, kind in found.get("kept_types", ())),
@@ -184,10 +186,23 @@ def parse_record(encoded: bytes, output: str) -> DatasetRecord:
         stamps=str(found.get("stamps", "")),
         has_other_inputs=bool(found.get("shared", True)),
         has_roi="regions" in values,
-        inputs=str(values.get("images") or values.get("videos") or ""),
+        inputs=_absolute_inputs(str(values.get("images") or values.get("videos") or ""), root),
         value_range=tuple(json.loads(values.get("decode.value_range", "[]"))),
         flow_gaps=tuple(map(int, json.loads(values.get("estimate_flow.gaps", "[]")))),
     )
+
+
+def _absolute_inputs(typed: str, root: str) -> str:
+    """Returns the first job's inputs, which are recorded as they were typed, by a path that holds in any folder.
+
+    `root` is the absolute path of the folder with which a relative path begins.
+    """
+    if not typed or not root or not storage.is_local(typed) or typed.startswith(("/", "~", "file:")):
+        return typed
+    names = [name for name in posixpath.normpath(typed).split("/") if name not in (".", "..")]
+    folders = root.split("/")
+    in_root = (count for count in range(len(names), 0, -1) if folders[-count:] == names[:count])
+    return posixpath.join(root, *names[next(in_root, 0) :])
 
 
 def read_record(output: str) -> DatasetRecord | None:

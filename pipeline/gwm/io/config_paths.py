@@ -4,7 +4,8 @@ import dataclasses
 from pathlib import Path
 from typing import Any, TypeVar
 
-from gwm.io.storage import absolute
+from gwm.common.list_syntax import join_list, split_list
+from gwm.io.storage import absolute, exists
 
 T = TypeVar("T")
 
@@ -14,8 +15,12 @@ PLACES = ("output", "flow", "model", "initial_model", "files", "images", "videos
 
 def listed_places(value: str) -> list[str]:
     """Returns the paths of an option that is written as a list, `[a, b]`, or else its single path."""
-    is_list = value.startswith("[") and value.endswith("]") and "," in value
-    return [each.strip() for each in value[1:-1].split(",") if each.strip()] if is_list else [value]
+    if not (value.startswith("[") and value.endswith("]")):
+        return [value]
+    places = split_list(value)
+    # One name in brackets may be a pattern as well, such as `[0-9]`.
+    is_one_path = len(places) == 1 and "]" not in places[0] and ("/" in places[0] or exists(places[0]))
+    return places if places and ("," in value or is_one_path) else [value]
 
 
 def absolute_weights(weights: str) -> str:
@@ -36,6 +41,6 @@ def with_absolute_paths(config: T) -> T:
             changed[field.name] = absolute_weights(value)
         elif field.name in PLACES and value is not None:
             places = [*map(absolute, listed_places(value) if field.name == "flow" else [value])]
-            changed[field.name] = f"[{','.join(places)}]" if places[1:] else places[0]
+            changed[field.name] = join_list(places) if places[1:] else places[0]
     result: T = dataclasses.replace(section, **changed)
     return result

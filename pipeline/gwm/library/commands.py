@@ -5,49 +5,54 @@ section: `decode={"timeout_s": 60}`. They return the summary that the command pr
 with an error message. The caller's settings of torch and Ray Data are preserved. A Ray that they start keeps running.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
 
-from gwm.cli.command_line import read_command_line
+from gwm.cli.command_line import MEDIA_COMMANDS, read_config
 from gwm.cli.effects import warn_of_idle_options
-from gwm.cli.places import key_of
+from gwm.cli.places import PATHS, key_of, tidy_path
 from gwm.cli.running import run_command
-from gwm.cli.schema import PLACES
+from gwm.cli.schema import CONFIGS, PLACES
 from gwm.cli.unfinished import wait_for_earlier_jobs
-from gwm.common.load_config import as_overrides, load_config
+from gwm.common.errors import GwmError
+from gwm.common.load_config import TO_BE_GIVEN, Options, load_config, merged_values, python_options
 from gwm.common.local_ray import local_ray_environment
-from gwm.common.torch_setup import keeping_torch_settings
+from gwm.common.torch_setup import default_torch_modes, keeping_torch_settings
 from gwm.config import ExportConfig
+from gwm.formats.dataset import check_writable
+from gwm.formats.input_lists import stored_list
+from gwm.formats.output_kinds import check_kind
 
 Place = str | Path
 """A path, a glob pattern or a URL."""
+Places = Place | Iterable[Place]
+"""One of these, or a list of files or of outputs of `prepare`."""
 
 
 def prepare(
-    videos: Place | None = None, output: Place | None = None, *, config: Place | None = None, **values: Any
+    videos: Places | None = None, output: Place | None = None, *, config: Place | None = None, **values: Any
 ) -> dict[str, Any]:
     """Computes the optical flow of videos as `gwm prepare` does, and returns its summary."""
     return _run("prepare", {"videos": videos, "output": output}, config, values)
 
 
 def train(
-    flow: Place | Sequence[Place] | None = None,
+    flow: Places | None = None,
     output: Place | None = None,
     *,
     config: Place | None = None,
     **values: Any,
 ) -> dict[str, Any]:
     """Trains a model on one or several outputs of `prepare` as `gwm train` does, and returns its summary."""
-    if isinstance(flow, list | tuple) and len(flow) == 1:  # as text, a list of one would be a glob pattern
-        flow = flow[0]
     return _run("train", {"flow": flow, "output": output}, config, values)
 
 
 def segment(
-    images: Place | None = None, output: Place | None = None, *, config: Place | None = None, **values: Any
+    images: Places | None = None, output: Place | None = None, *, config: Place | None = None, **values: Any
 ) -> dict[str, Any]:
     """Segments images and videos as `gwm segment` does, and returns its summary."""
     return _run("segment", {"images": images, "output": output}, config, values)
@@ -66,10 +71,33 @@ def _run(
 ) -> dict[str, Any]:
     """Runs a command. Those of its `places` that are None come from the config file, or have their default."""
     given = {key: place for key, place in places.items() if place is not None}
-    words = [*as_overrides({**given, **values})]
-    config = read_command_line(command, None if config_file is None else str(config_file), words)
-    with local_ray_environment(config.placement.address), keeping_torch_settings():
-        return dict(run_command(command, config, words))
+    path = None if config_file is None else str(config_file)
+    options = _options_of({**given, **values})
+    with ExitStack() as stack:
+        if command in MEDIA_COMMANDS and isinstance(options.get(key := next(iter(places))), list):
+            output = _output_for_list(command, path, {**options, key: "list"})
+            options[key] = stack.enter_context(stored_list(options[key], output))
+        config = read_config(command, path, [], options)
+        with local_ray_environment(config.placement.address), keeping_torch_settings(), default_torch_modes():
+            return dict(run_command(command, config, [*options]))
+
+
+def _options_of(keywords: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the options of a call, with each path spelled as the command line spells it."""
+    return {
+        key: tidy_path(value) if key in PATHS and value and isinstance(value, str) else value
+        for key, value in python_options(keywords).items()
+    }
+
+
+def _output_for_list(command: str, path: str | None, options: Options) -> str:
+    """Returns the output of a job whose inputs are a list. Raises GwmError if it or another option is wrong."""
+    if merged_values(CONFIGS[command], path, [], options)["output"] == TO_BE_GIVEN:
+        raise GwmError("Name an output too: gwm cannot derive one from a list of inputs.")
+    output: str = load_config(CONFIGS[command], path, [], options).output
+    check_kind(command, output)
+    check_writable(output)
+    return output
 
 
 def events(output: str | Path, **values: Any) -> pa.Table:
@@ -86,9 +114,9 @@ def _table(name: str, masks: str | Path, values: dict[str, Any]) -> pa.Table:
     from gwm.extras.export.export import with_changes  # it loads the codecs
     from gwm.extras.export.times import arrow_table
 
-    words = [*as_overrides(values | {"format": name, "masks": masks, "output": f"{name}.parquet"})]
-    config = load_config(ExportConfig, None, words)
+    options = _options_of(values | {"format": name, "masks": masks, "output": f"{name}.parquet"})
+    config = load_config(ExportConfig, None, [], options)
     wait_for_earlier_jobs("export", config)
     table = arrow_table(with_changes(config))
-    warn_of_idle_options(config, words, {"command": "export"})
+    warn_of_idle_options(config, [*options], {"command": "export"})
     return table

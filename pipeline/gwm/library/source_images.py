@@ -8,7 +8,7 @@ import numpy as np
 
 from gwm.common.console import say, without_secrets
 from gwm.common.errors import GwmError, UnitError
-from gwm.common.load_config import as_overrides, load_config
+from gwm.common.load_config import load_config, python_options
 from gwm.config import DecodeLimits, ExportConfig
 from gwm.extras.export.changes import CAUSES, Change, InputChanges, find_changes
 from gwm.extras.export.shards import by_source, misnumbered_shards
@@ -50,7 +50,7 @@ class SourceImages:
         output = with_inputs_nearby(output)
         spec = images or output.record.inputs
         values = {"format": "images", "masks": output.url, "output": "none", "decode": decode}
-        config = load_config(ExportConfig, None, [*as_overrides(values)])
+        config = load_config(ExportConfig, None, [], python_options(values))
         limits = output.record.list_options(config.decode)
         limits = replace(limits, value_range=limits.value_range or output.record.value_range)
         changes = find_changes(output, spec, limits)

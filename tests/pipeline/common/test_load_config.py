@@ -1,14 +1,20 @@
+import json
 from pathlib import Path
 from typing import Any
 
 import pytest
+import yaml
 
 from gwm.common.errors import GwmError
 from gwm.common.fingerprint import fingerprint
+from gwm.common.limits import MAX_CONFIG_BYTES
 from gwm.common.load_config import as_yaml, config_yaml, load_config
 from gwm.config import AdaptConfig, EvaluateConfig, PrepareConfig, SegmentConfig, TrainConfig
+from gwm.io.config_paths import listed_places
 
 NEEDED = ["videos=in", "output=out"]
+ALIASES = ", ".join(["&a0 [x]", *(f"&a{n + 1} [{f'*a{n},' * 10}]" for n in range(10))])
+"""Ten levels of tenfold aliases, in 500 bytes."""
 
 
 def refusal(*words: str, path: str | None = None) -> str:
@@ -86,12 +92,57 @@ def test_a_wrong_word_gets_one_sentence(word: str, said: str) -> None:
         ("- 1\n- 2\n", "is not a configuration"),
         ("extends: no.yaml", "no.yaml: No such file or directory."),
         ("extends: c.yaml", "extends itself"),
+        ("extends: [a, b]", "extends must name one file"),
+        ("videos: {a: b}", "'videos' is an option, not a section"),
+        ("videos: a\n---\noutput: b", "expected a single document"),
+        ("Videos: a", "did you mean 'videos'?"),
+        ("decode:\n\tstride: 2", "line 2: while scanning for the next token, found character"),
+        pytest.param("#" * MAX_CONFIG_BYTES + "\nprune: true", "larger than 256 KiB, the limit", id="long"),
+        pytest.param(f"extends: [{ALIASES}]", "aliases written out, it is larger than 256 KiB", id="aliases"),
+        pytest.param("videos: " + "[" * 30 + "]" * 30, "nested more than 20 deep", id="deep"),
+        pytest.param("- " * 2000, "nested more than 20 deep", id="very deep"),
+        pytest.param("decode: &a {<<: *a}", "nested more than 20 deep", id="circle"),
         ("decode: {stride: '${GWM_NO_VARIABLE}'}", "names 'GWM_NO_VARIABLE', which is no variable"),
     ],
 )
 def test_a_wrong_file_gets_one_sentence(tmp_path: Path, text: str, said: str) -> None:
     (tmp_path / "c.yaml").write_text(text)
     assert said in refusal(*NEEDED, path=str(tmp_path / "c.yaml"))
+
+
+CLEAN = "videos: in\ndecode:\n  stride: 2\nestimate_flow:\n  gaps: [1, 2]\nprune: true\n"
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        pytest.param(CLEAN.replace("\n", " \r\n").encode("utf-8-sig"), id="Notepad"),
+        pytest.param(CLEAN.encode("utf-16"), id="PowerShell"),
+        pytest.param(f"---\n# Café\n\n{CLEAN.replace('true', 'Yes')}...".encode(), id="marks and comments"),
+        pytest.param(CLEAN.replace(":\n  ", ".").encode(), id="dotted keys"),
+        pytest.param(f"{CLEAN}store:\n#  a: 1\nmax_frames: NULL\npart: ~".encode(), id="nothing given"),
+        pytest.param(CLEAN.replace("stride: 2", "<<: {stride: 3}\n  stride: 2").encode(), id="merged"),
+        pytest.param(CLEAN.replace("e: 2", "e: &two 2").replace("2]", "*two]").encode(), id="alias"),
+        pytest.param(CLEAN.replace("[1, 2]", "!!python/tuple\n  - 1\n  - 2").encode(), id="yaml.dump"),
+        pytest.param(json.dumps(yaml.safe_load(CLEAN)).encode(), id="JSON"),
+    ],
+)
+def test_a_file_as_people_save_it_gives_the_clean_ones_config(content: bytes, tmp_path: Path) -> None:
+    (tmp_path / "c.yaml").write_bytes(content)
+    words = [*NEEDED, "decode.stride=2", "estimate_flow.gaps=[1,2]", "prune=true"]
+    expected = load_config(PrepareConfig, None, words)
+    assert load_config(PrepareConfig, str(tmp_path / "c.yaml"), ["output=out"]) == expected
+
+
+def test_lists_are_lists_in_files_and_arguments(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("c.yaml").write_text("flow:\n- a,1\n- b\noutput: 'null'\nclasses: null\n")
+    config = load_config(TrainConfig, "c.yaml", [])
+    assert (listed_places(config.flow), config.output, config.classes) == (["a,1", "b"], "null", ())
+    config = load_config(TrainConfig, "c.yaml", ["classes=['car, van', driver's seat,\"bus\"]"])
+    assert config.classes == ("car, van", "driver's seat", "bus")
+    Path("a").mkdir()
+    assert [listed_places(text) for text in ("[a]", "[b/c]", "[0-9]")] == [["a"], ["b/c"], ["[0-9]"]]
 
 
 def test_a_file_of_our_own_is_found_from_anywhere_unless_one_lies_there(

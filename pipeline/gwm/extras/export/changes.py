@@ -20,6 +20,7 @@ from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
 from gwm.formats.dataset import MADE_BY, Dataset, quarantine_entry
 from gwm.formats.input_index import Manifest
+from gwm.formats.input_lists import is_stored_list
 from gwm.formats.manifest import KEY, VERSION, ShardEntry, entries_of, name_hash
 from gwm.formats.masks import Inputs, MaskRow
 from gwm.inputs.checksums import UNKNOWN, UNLISTED
@@ -235,7 +236,7 @@ class _ChangeSearch:
             return
         record = self._output.record
         is_only_listing = not record.has_other_inputs and record.is_made_of(self._spec)
-        is_list_file = suffix_of(self._spec) in LIST_SUFFIXES
+        is_list_file = suffix_of(self._spec) in LIST_SUFFIXES and not is_stored_list(self._spec)
         is_unlisted = (is_only_listing or is_list_file) and not record.is_closed
         self.compare_named(names, "unlisted" if is_unlisted else None)
         self._mark_moved()

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from gwm.common.console import say_once
 from gwm.common.errors import GwmError
-from gwm.common.load_config import as_overrides, load_config
+from gwm.common.load_config import load_config, python_options
 from gwm.config import SegmentConfig
 from gwm.formats.masks import instance_columns, mask_columns
 from gwm.formats.model import Model
@@ -31,8 +31,9 @@ def single_image_config(options: Mapping[str, Any]) -> SegmentConfig:
             f"tiles=auto needs a sample of many images: give a number from 1 to {MAX_TILES}, such as the one that gwm "
             "segment chooses for these images with tiles=auto."
         )
-    fixed = ["images=-", "output=-", "write_objects=true"]
-    return load_config(SegmentConfig, None, [*as_overrides(options), *fixed])
+    return load_config(
+        SegmentConfig, None, ["images=-", "output=-", "write_objects=true"], python_options(options)
+    )
 
 
 def check_min_confidence(config: SegmentConfig, model: Model) -> None:
