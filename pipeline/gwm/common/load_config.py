@@ -48,14 +48,13 @@ def load_config(cls: type[T], path: str | None, words: Sequence[str], options: O
 
 def config_yaml(cls: type[Any], path: str | None, words: Sequence[str]) -> str:
     """Returns the merged config as YAML for display: without secrets, and with `???` for missing values."""
-    return without_secrets(as_yaml(_checked(cls, merged_values(cls, path, words))))
+    return without_secrets(as_yaml(_checked(cls, merged_values(cls, path, words)), allow_unicode=True))
 
 
-def as_yaml(config: Any) -> str:
+def as_yaml(config: Any, *, allow_unicode: bool = False) -> str:
     """Returns a whole config as YAML that `load_config` can read. No line is folded, which could split a password."""
-    return str(
-        yaml.safe_dump(dataclasses.asdict(config), sort_keys=False, allow_unicode=True, width=math.inf)
-    )
+    values = dataclasses.asdict(config)
+    return str(yaml.safe_dump(values, sort_keys=False, allow_unicode=allow_unicode, width=math.inf))
 
 
 @cache

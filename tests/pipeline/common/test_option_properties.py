@@ -19,7 +19,7 @@ from gwm.config import TrainConfig
 SEEDED = settings(derandomize=True, database=None, deadline=None, max_examples=40)
 KEYS = {command: sorted(python_options(merged_values(cls, None, []))) for command, cls in CONFIGS.items()}
 NUMBERS = ("0", "1", "-1", "0.5", "1e400", "nan", "9" * 30, "1/0", "2/3", "12:00")
-NAMES = ("a", "auto", "true", "null", "none", "???", "s3://", "é", "\udcff")
+NAMES = ("a", "auto", "true", "null", "none", "???", "s3://", "é", "\x85", "\udcff")
 MARKS = (*"[](){},'\"\\/=.: \n\t#*", "${", "&a ", "*a", "<<: ", "- ", "? ", "!!set ", "extends: ", "---\n")
 TEXTS = st.lists(st.sampled_from((*NUMBERS, *NAMES, *MARKS)) | st.text(max_size=2), max_size=6).map("".join)
 VALUES = st.recursive(
