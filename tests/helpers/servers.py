@@ -17,6 +17,8 @@ import psutil
 import pytest
 
 START_TIMEOUT_S = 600.0
+TIED_TO_STDIN = ("bash", "-c", '(trap "" TERM; read -r; kill -KILL 0) <&0 & exec "$@" < /dev/null', "server")
+"""Runs the command that follows, and kills its process group once stdin is closed: however the tests' process ends."""
 LOOPBACK = ("127.0.0.1", "::1", "::ffff:127.0.0.1")
 
 
@@ -51,7 +53,13 @@ def running_server(
     """Starts a server in its own process group, yields its process ID once it is ready, and then ends the group."""
     with log.open("wb") as output:
         process = subprocess.Popen(
-            command, stdout=output, stderr=output, cwd=log.parent, start_new_session=True, env=environment
+            [*TIED_TO_STDIN, *command],
+            stdin=subprocess.PIPE,
+            stdout=output,
+            stderr=output,
+            cwd=log.parent,
+            start_new_session=True,
+            env=environment,
         )
     try:
         deadline = time.monotonic() + START_TIMEOUT_S
@@ -65,11 +73,9 @@ def running_server(
     finally:
         if process.poll() is None:
             os.killpg(process.pid, signal.SIGTERM)
-            try:
+            with suppress(subprocess.TimeoutExpired):
                 process.wait(seconds_to_end)
-            except subprocess.TimeoutExpired:
-                os.killpg(process.pid, signal.SIGKILL)
-                process.wait()
+        process.communicate()  # closes its stdin
 
 
 def check_loopback(pid: int) -> None:
