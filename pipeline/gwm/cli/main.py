@@ -8,23 +8,22 @@ Exit codes: 0 all done; 1 an error, with a message on stderr; 2 done, but someth
 import inspect
 import logging
 import os
-import signal
 import sys
 import time
 import traceback
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import redirect_stdout
 from functools import partial, wraps
-from types import FrameType
 from typing import Annotated, Any
 
 import typer
 from typer.core import TyperCommand, TyperGroup
 
 from gwm.cli import help_pages
+from gwm.cli.interrupts import GOES_ON, Interrupts, handled_by, leave
 from gwm.cli.running import Implementation, function_of, run_command
 from gwm.cli.schema import CONFIGS, complete_command, complete_word, schema_json, see_equals_sign
-from gwm.common.console import end_waiting, getting_ready, print_result, say, version
+from gwm.common.console import getting_ready, print_result, say, version
 from gwm.common.errors import DONE, FAILED, INTERRUPTED, PARTIAL, GwmError, causes_of
 from gwm.common.load_config import config_yaml, load_config
 from gwm.common.local_ray import keep_ray_to_this_machine
@@ -32,8 +31,6 @@ from gwm.common.torch_setup import collect_garbage_rarely, shorten_spin_waits
 from gwm.config import ServeConfig
 from gwm.engine.failures import unwrap
 from gwm_model.errors import first_line
-
-GOES_ON = "gwm: interrupted. Rerun the same command to resume."
 
 Words = Annotated[list[str] | None, typer.Argument(hidden=True, autocompletion=complete_word)]
 ConfigFile = Annotated[
@@ -98,12 +95,14 @@ def _register(handler: Callable[..., int], name: str = "") -> Callable[..., int]
     @wraps(handler)
     def guarded(*arguments: Any, **keywords: Any) -> int:
         given = inspect.signature(handler).bind(*arguments, **keywords).arguments
+        interrupts = Interrupts()
         try:
-            return handler(**given)
-        except KeyboardInterrupt:
-            say(GOES_ON)
-            return INTERRUPTED
-        except Exception as error:
+            with interrupts.raised():
+                return handler(**given)
+        except (KeyboardInterrupt, Exception) as error:
+            if interrupts.have_arrived or isinstance(error, KeyboardInterrupt):
+                say(GOES_ON)
+                return INTERRUPTED
             _say_error(error, given.get("debug", False))
             return FAILED
 
@@ -251,7 +250,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
     shorten_spin_waits()
     if arguments is None:  # the process is gwm's own
         collect_garbage_rarely()
-    before = signal.signal(signal.SIGTERM, _on_terminate)
     try:
         return int(app(args=arguments, prog_name="gwm", standalone_mode=False) or DONE)
     except Exception as error:
@@ -267,7 +265,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
             say(f"gwm: {str(message()).strip()} See gwm --help.")
         return FAILED
     finally:
-        signal.signal(signal.SIGTERM, before)
         if arguments is None:  # Ray repeats its warnings as the process ends
             sys.stdout = sys.stderr
 
@@ -312,12 +309,8 @@ def import_command(name: str) -> Implementation:
 
     An interrupt during the import exits at once, because an exception makes some libraries abort with a long report.
     """
-    before = {number: signal.signal(number, _leave) for number in (signal.SIGINT, signal.SIGTERM)}
-    try:
+    with handled_by(leave):
         return function_of(name)
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
 
 
 def _say_error(error: Exception, debug: bool) -> None:
@@ -334,15 +327,3 @@ def _say_error(error: Exception, debug: bool) -> None:
         known = [known, *(each for each in wrapped if isinstance(each, Exception))][-1]
         hint = "" if debug else "; run again with --debug for the traceback"
         say(f"gwm: unexpected {type(known).__name__}: {first_line(known)}{hint}.", logging.ERROR)
-
-
-def _leave(_number: int, _frame: FrameType | None) -> None:
-    """Exits immediately on a signal that arrives while a command's libraries are being imported."""
-    end_waiting()
-    say(GOES_ON)
-    os._exit(INTERRUPTED)
-
-
-def _on_terminate(_number: int, _frame: FrameType | None) -> None:
-    """Handles SIGTERM like Ctrl-C: completed work is kept, and a rerun resumes."""
-    raise KeyboardInterrupt

@@ -15,8 +15,6 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
-from importlib.metadata import PackageNotFoundError
-from importlib.metadata import version as installed_version
 from threading import Event, Thread
 from types import TracebackType
 from typing import TYPE_CHECKING, ClassVar, TextIO, cast
@@ -412,7 +410,11 @@ DISTRIBUTION = "guess-what-moves"
 
 def version() -> str:
     """The installed version of gwm, or `source` when it runs from a checkout that was never installed."""
+    from importlib import (
+        metadata,  # here, because the program can answer Ctrl-C only once this module is imported
+    )
+
     try:
-        return installed_version(DISTRIBUTION)
-    except PackageNotFoundError:
+        return metadata.version(DISTRIBUTION)
+    except metadata.PackageNotFoundError:
         return "source"

@@ -3,7 +3,6 @@
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
-from importlib.metadata import PackageNotFoundError, requires
 
 from gwm.common.console import DISTRIBUTION
 
@@ -71,6 +70,8 @@ def missing_package(error: BaseException | None) -> str | None:
 
 def _requirement(name: str) -> str:
     """Returns gwm's requirement for a package, such as `s3fs>=2024.12`, or just the name if gwm is not installed."""
+    from importlib.metadata import PackageNotFoundError, requires  # here, as in `console.version`
+
     try:
         required = requires(DISTRIBUTION) or []
     except PackageNotFoundError:

@@ -184,6 +184,31 @@ def test_a_reader_that_has_seen_enough_gets_no_traceback(words: list[str]) -> No
     assert done.stderr == ""
 
 
+INTERRUPT = "os.kill(os.getpid(), signal.SIGINT); time.sleep(0.01)"
+MOMENTS = {
+    "before the command": f"sys.addaudithook(lambda _, of: of[:1] == ('typer',) and exec('{INTERRUPT}'))",
+    "in an import that swallows it": "def work(): import swallowing",
+    "in a finaliser": f"class Junk:\n def __del__(self): {INTERRUPT}\ndef work(): Junk()",
+    "as another error": f"def work():\n try: {INTERRUPT}\n finally: raise OSError",
+    "with noise at the end": f"def work(): atexit.register(os.write, 2, b'leaked'); {INTERRUPT}",
+}
+
+
+@pytest.mark.parametrize("moment", MOMENTS)
+def test_an_interrupt_is_one_sentence_at_any_moment(moment: str, tmp_path: Path) -> None:
+    swallowing = f"import os, signal, time\ntry: {INTERRUPT}\nexcept BaseException: pass"
+    (tmp_path / "swallowing.py").write_text(swallowing)
+    process = script(
+        "import atexit, os, signal, sys, time, types; from gwm.__main__ import main\n"
+        f"{MOMENTS[moment]}\n"
+        "def show_outputs(outputs): work(); time.sleep(600)\n"
+        "sys.modules['gwm.cli.status'] = types.SimpleNamespace(show_outputs=show_outputs, show_jobs=None)\n"
+        f"sys.path.append('{tmp_path}'); sys.argv[1:] = ['status', 'masks']; sys.exit(main())"
+    )
+    _, told = process.communicate(timeout=300)
+    assert (process.returncode, told) == (130, "gwm: interrupted. Rerun the same command to resume.\n")
+
+
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_an_interrupted_command_says_that_a_rerun_continues(number: signal.Signals) -> None:
     process = script(
