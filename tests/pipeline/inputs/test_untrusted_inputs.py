@@ -14,6 +14,7 @@ import pytest
 from gwm.cli.main import main
 from gwm.common.console import PUBLIC_ONLY, REFUSED, say_once, split_mark
 from gwm.common.errors import GwmError, UnitError
+from gwm.config import DecodeLimits
 from gwm.inputs.files import open_input, present, read_contents, read_input
 from gwm.inputs.kinds import Source, is_web
 from gwm.inputs.reach import Reach, located
