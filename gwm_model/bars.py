@@ -2,7 +2,8 @@
 
 Bars have one colour and end in a straight edge. The plain background of a product does not, unless the product is a
 rectangle: so margins on all sides count only if they are even or black, and leave much of the image. A vignette is the
-black around round content that reaches from edge to edge, as in an endoscope or a fisheye lens.
+black around round content that reaches from edge to edge, as in an endoscope or a fisheye lens. Neither counts if it
+surrounds no picture but a plain thing, such as a box or a coin.
 """
 
 from typing import NamedTuple, TypeVar
@@ -37,6 +38,16 @@ LEAST_LIT, BOX_FRACTIONS = 0.85, (0.72, 0.98)
 """Least non-black fraction of a round content's convex hull, and the hull's range of box coverage (ellipse: 0.79)."""
 RIM = 0.03
 """The outer fraction of a vignette's radius, in which the content fades to black."""
+JUDGED_SIDE_PX, JUDGED_MARGIN_PX = 136, 4
+"""Whether content is plain is judged on a square of this side, without a margin in which it blends into the bars."""
+SHADING, LEAST_PLAIN = 24, 0.7
+"""A plain thing's colour varies by at most so many levels, on at least this fraction of it."""
+SPECK_PX = 6
+"""A mark of another colour with fewer pixels may come from compression."""
+THICKEST_STROKE_PX, LEAST_STROKE_LENGTH = 8, 2
+"""Print on a plain thing has strokes that are at most so thick in that square, and this many times as long."""
+LEAST_LABEL_FILL = 0.9
+"""The fraction of its box that a label on a plain thing fills."""
 
 
 class Content(NamedTuple):
@@ -112,7 +123,37 @@ def _round_picture(image: Image) -> npt.NDArray[np.int32] | None:
     is_large = (extent / size).max() >= LEAST_SPAN and extent.min() >= LEAST_SPAN * size.min()
     is_centred = abs((first + extent / 2) / size - 0.5).max() <= MOST_OFFSET
     is_round = BOX_FRACTIONS[0] * extent.prod() <= area <= BOX_FRACTIONS[1] * extent.prod()
-    return hull if is_large and is_centred and is_round and is_lit.sum() >= LEAST_LIT * area else None
+    if not (is_large and is_centred and is_round and is_lit.sum() >= LEAST_LIT * area):
+        return None
+    inside = cv2.fillConvexPoly(np.zeros(is_lit.shape, np.uint8), hull, 1) > 0
+    return None if _is_plain_thing(image, inside) else hull
+
+
+def _is_plain_thing(image: Image, inside: Bool[np.ndarray, "H W"]) -> bool:
+    """Whether a part of an image has one colour, apart from print or a label. A bird in a clear sky is a picture."""
+    size = JUDGED_SIDE_PX, JUDGED_SIDE_PX
+    pixels = cv2.resize(image, size, interpolation=cv2.INTER_AREA)
+    kernel = np.ones((2 * JUDGED_MARGIN_PX + 1,) * 2, np.uint8)
+    is_judged = cv2.erode(cv2.resize(inside.astype(np.uint8), size), kernel, borderValue=(0,)) > 0
+    colour = np.median(pixels[is_judged], axis=0)
+    is_mark = is_judged & (cv2.inRange(pixels, colour - SHADING, colour + SHADING) == 0)
+    if is_mark.sum() > (1 - LEAST_PLAIN) * is_judged.sum():
+        return False
+    return _is_print(is_mark.astype(np.uint8))
+
+
+def _is_print(marks: npt.NDArray[np.uint8]) -> bool:
+    """Whether the marks in a mask are specks, strokes or rectangles, and so neither blobs nor mere dots."""
+    _, labels, statistics, _ = cv2.connectedComponentsWithStats(marks)
+    _, _, widths, heights, areas = statistics[1:].T
+    if areas.max(initial=0) < SPECK_PX:
+        return True
+    thicknesses_px = np.zeros(len(statistics), np.float32)
+    np.maximum.at(thicknesses_px, labels, 2 * cv2.distanceTransform(marks, cv2.DIST_L2, 3))
+    is_thick = thicknesses_px[1:] > THICKEST_STROKE_PX
+    is_label = is_thick & (areas >= LEAST_LABEL_FILL * widths * heights)
+    is_stroke = ~is_thick & (areas >= LEAST_STROKE_LENGTH * thicknesses_px[1:] ** 2)
+    return bool((is_label | is_stroke).any() and not (is_thick & ~is_label).any())
 
 
 def _mirrored(inside: Bool[np.ndarray, "H W"]) -> npt.NDArray[np.intp]:
@@ -134,8 +175,13 @@ def _margins(image: Image) -> tuple[int, int, int, int] | None:
         colour = line[len(line) // 2].astype(np.float64)
         if np.count_nonzero(abs(line - colour) > TOLERANCE) <= FLAT * line.size:
             differs = cv2.inRange(np.ascontiguousarray(image), colour - TOLERANCE, colour + TOLERANCE) == 0
-            if margins := _bars(differs, is_black=colour.max() <= BLACK):
-                return margins
+            is_black = colour.max() <= BLACK
+            if margins := _bars(differs, is_black=is_black):
+                top, bottom, left, right = margins
+                inside = image[top : image.shape[0] - bottom, left : image.shape[1] - right]
+                is_letterbox = is_black and not (top + bottom and left + right)  # around any frame of a film
+                if is_letterbox or not _is_plain_thing(inside, np.ones(inside.shape[:2], np.bool_)):
+                    return margins
     return None
 
 

@@ -110,6 +110,47 @@ def test_a_plain_background_is_part_of_the_picture(image: Image) -> None:
     assert find_content(compressed(image)) == WHOLE
 
 
+def box(*, text: str = "", has_label: bool = False) -> Image:
+    """A red box whose light falls off to the right."""
+    image = np.tile(np.linspace((210, 40, 40), (180, 30, 30), WIDTH), (HEIGHT, 1, 1)).astype(np.uint8)
+    if has_label:
+        image[55:95, 55:145] = 240
+    cv2.putText(image, text, (45, 85), cv2.FONT_HERSHEY_SIMPLEX, 1.4, (0, 0, 0), 1)
+    return image
+
+
+def on_black_disc(image: Image) -> Image:
+    return image[:, 25:175] * disc(HEIGHT, HEIGHT, 74)[..., None]
+
+
+SURROUNDS = {
+    "white frame": lambda image: padded(image, (20, 20), (20, 20), 255),
+    "black frame": lambda image: padded(image, (10, 10), (30, 30), 0),
+    "white sides": lambda image: padded(image, (0, 0), (30, 30), 255),
+    "black disc": on_black_disc,
+}
+
+
+@pytest.mark.parametrize("surround", SURROUNDS)
+@pytest.mark.parametrize(
+    "product", [box(), box(text="SOAP"), box(has_label=True)], ids=["plain", "printed", "labelled"]
+)
+def test_a_plain_product_with_even_margins_is_no_framed_picture(product: Image, surround: str) -> None:
+    assert find_content(compressed(SURROUNDS[surround](product))) == WHOLE
+
+
+@pytest.mark.parametrize("surround", SURROUNDS)
+@pytest.mark.parametrize("axes_px", [(3, 2), (30, 14)], ids=["a fly", "a bird"])
+def test_an_object_before_a_plain_ground_is_a_picture(axes_px: tuple[int, int], surround: str) -> None:
+    sky = np.full((HEIGHT, WIDTH, 3), (120, 160, 220), np.uint8)
+    cv2.ellipse(sky, (110, 60), axes_px, 20, 0, 360, (40, 30, 20), cv2.FILLED)
+    assert find_content(compressed(SURROUNDS[surround](sky))) != WHOLE
+
+
+def test_a_letterbox_is_cropped_from_a_plain_frame_too() -> None:
+    assert find_content(padded(box(), (25, 25), (0, 0), 0)) != WHOLE
+
+
 def test_any_image_keeps_a_picture_at_any_size() -> None:
     generator = np.random.default_rng(0)
     for _ in range(300):
