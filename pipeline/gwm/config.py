@@ -588,8 +588,8 @@ class SegmentConfig:
     """Objects with a lower confidence, 0 to 1, are left out. It needs a model with an instance head."""
     tiles: int | Literal["auto"] | None = None
     """Also look at N x N overlapping tiles of each image, to find small objects; up to 8. It takes about N x N times as
-    long. auto chooses N once for an output, from a sample of its images. The default is 1, or with write_objects=true
-    the number that the model was trained with."""
+    long. auto chooses N once for an output, from a sample of its images. The default is the number that the model
+    was trained with."""
     tracks: TracksConfig = TracksConfig()
     """Options of write_objects. Changing them reruns tracking, without recomputing the masks."""
     write_alpha: bool = False
@@ -709,8 +709,8 @@ class EvaluateConfig:
     input_scales: tuple[float, ...] = (1.0,)
     """The network sees an image at its own input size times each of these; the logits are averaged."""
     tiles: int | None = None
-    """With model: also look at N x N overlapping tiles of each still image, as in gwm segment. By default, objects are
-    scored with as many as the model was trained with."""
+    """With model: also look at N x N overlapping tiles of each image, as in gwm segment. By default, it takes as many
+    as the model was trained with."""
     batch_size: int | None = None
     """Images in one forward pass; by default 2 on CPUs and 64 on a GPU."""
     precision: InferencePrecision = "auto"
@@ -755,6 +755,8 @@ class ExportConfig:
     """Masks of images with a lower object_score, 0 to 1, are left out. The report of gwm train suggests a value."""
     min_confidence: float | None = None
     """Objects with a lower confidence, 0 to 1, are left out. By default, all that gwm segment has written are kept."""
+    tiles: int | None = None
+    """A graph has no tiles, so a model that needs them is exported only with tiles=1, for images that you cut up."""
     crop: bool = False
     """Crop cut-outs to the object's bounding box."""
     background: str | None = None
@@ -778,6 +780,7 @@ class ExportConfig:
     def __post_init__(self) -> None:
         require(0 <= self.min_quality <= 1, f"min_quality must be 0 to 1, not {self.min_quality:g}")
         _check_scores(min_object_score=self.min_object_score, min_confidence=self.min_confidence)
+        require(self.tiles in (None, 1), f"tiles must be 1, not {self.tiles}: an exported graph has no tiles")
         scale, tables = self.metres_per_px, ("videos", "events", "tracks", "objects")
         require(scale is None or 0 < scale < float("inf"), f"metres_per_px must be positive, not {scale}")
         require(scale is None or self.format == "objects", "metres_per_px is for format=objects")

@@ -110,6 +110,10 @@ HEAD_ON_FRAMES = Condition(
     "on these videos: that takes a new output of gwm segment, a model with an instance head, and no fast_path=true",
     lambda run: "videos" not in run.inputs or run.masks.record.frames_as_stills,
 )
+TILED_FRAMES = Condition(
+    "on these videos: that takes a model with an instance head, and no refine.use_flow=true",
+    lambda run: "stills" in run.inputs or (run.model.finds_instances and not run.config.refine.use_flow),
+)
 FOREGROUND = Condition(
     "on {run.model.capabilities.name}", lambda run: run.model.capabilities.predicts_foreground
 )
@@ -198,7 +202,7 @@ NEEDS: Mapping[str, Table] = {
         f"dataset data classes masks {COLUMNS}": [],
         "protocol": [TRUE_MASKS],
         "device": [A_MODEL],
-        "tiles": [A_MODEL, STILLS],
+        "tiles": [A_MODEL, TILED_FRAMES],
         "report": [NO_TRACKS],
     },
     "export": {
@@ -215,6 +219,7 @@ NEEDS: Mapping[str, Table] = {
         ],
         "polygons": [_formats("coco", "youtube_vis", "cvat")],
         "hidden": [_formats("tracks")],
+        "tiles": [_formats("torch_export", "onnx", "onnx_network")],
         "spreadsheet decimal_comma": [_formats(*TABLES), CSV],
         "clock": [_formats("videos", "events", "objects")],
         "events": [_formats("videos", "events")],

@@ -293,8 +293,9 @@ def test_the_recipes_for_onnx_give_the_objects_of_the_model(
     # A graph has no tiles, so the discs get the size that they have in a tile.
     drawn = discs_and_squares(9, side_px=INPUT_PX, radius_px=RADIUS_PX, num_discs=4)
     cv2.imwrite("photo.jpg", drawn.image[..., ::-1])
-    assert main(["export", "model", "model.onnx"]) == 0
-    assert "finds its objects with tiles=2" in capsys.readouterr().err
+    assert main(["export", "model", "model.onnx"]) == 1
+    assert "finds its small objects in 2 x 2 tiles" in capsys.readouterr().err
+    assert main(["export", "model", "model.onnx", "tiles=1"]) == 0
     names = runpy.run_path(str(EXAMPLES / "onnx_segmenter.py"))
     expected = gwm.load("model", tiles=1, precision="float32")("photo.jpg")
     assert_finds(drawn.discs, expected.boxes, 0.4)

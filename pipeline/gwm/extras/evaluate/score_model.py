@@ -105,6 +105,8 @@ class ModelScorer:
 
     def __init__(self, config: EvaluateConfig, finder: VideoPredictor) -> None:
         self._config, self._finder = config, finder
+        self._tiles_frames = finder.tiles > 1 and finder.finds_instances and not config.refine.use_flow
+        """Whether the frames of a video are taken as still images, so that the instance head sees their tiles."""
 
     def frames(self, unit: FramesToScore, *, with_regions: bool = False) -> Iterator[ScoredFrame]:
         """Yields each frame's prediction, ground truth and scores. Raises UnitError if a frame cannot be read."""
@@ -138,11 +140,12 @@ class ModelScorer:
     def _batches(self, unit: FramesToScore) -> Iterator[tuple[slice, VideoDecision | None]]:
         """Yields a slice for each batch of frames to score, with the batch's decision on which regions are the object.
 
-        The decision is None for single images.
+        The decision is None for single images, and for frames that are taken as such.
         """
         positions, size = unit.frame_index, max(FRAMES_AT_ONCE, self._finder.batch_size)
-        if not (unit.is_video and self._finder.needs_anchors):
-            of_all = VideoDecision.second_region(self._finder.device) if unit.is_video else None
+        is_video = unit.is_video and not self._tiles_frames
+        if not (is_video and self._finder.needs_anchors):
+            of_all = VideoDecision.second_region(self._finder.device) if is_video else None
             yield from ((part, of_all) for part in _slices(0, len(positions), size))
             return
         truth, _ = read_truth(unit.truth_urls[0], self._config.decode)
@@ -163,7 +166,9 @@ class ModelScorer:
         A video's frames are taken to have the size of their ground truth.
         """
         files, limits = unit.images.pick(positions), self._config.decode
-        if unit.is_video or files.kind != "files":
+        if self._tiles_frames:
+            loaded = load_frames_as_stills(files, truth.shape, limits, self._finder.downscaler)
+        elif unit.is_video or files.kind != "files":
             loaded = load_frames(files, truth.shape, self._finder.inputs, limits)
         else:
             loaded = load_stills(files, limits, self._finder.downscaler)

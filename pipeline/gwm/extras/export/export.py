@@ -50,10 +50,10 @@ def write_network(config: ExportConfig) -> Counter[str]:
         formats = " or ".join(f"format={name}" for name in exporters)
         limit = f"is exported only with {formats}" if exporters else "cannot be exported"
         raise GwmError(f"{config.model} is {model.capabilities.name}, which {limit}.")
-    if model.default_tiles > 1:
-        say(
-            f"gwm: warning: this model finds its objects with tiles={model.default_tiles}, and the exported graph has "
-            "no tiles. On whole images it will miss small objects that gwm segment, gwm.load and the servers find."
+    if (tiles := model.default_tiles) > 1 and config.tiles is None:
+        raise GwmError(
+            f"{config.model} finds its small objects in {tiles} x {tiles} tiles, which an exported graph lacks: use "
+            "gwm serve, or add tiles=1 and give the graph parts of your images."
         )
     try:
         exporter = resolve_name(exporters[config.format])

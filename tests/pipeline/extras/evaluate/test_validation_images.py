@@ -12,8 +12,10 @@ from gwm.extras.evaluate import validation_images
 from gwm.extras.evaluate.evaluate import evaluate
 from gwm.extras.evaluate.layouts import LAYOUTS
 from gwm.extras.evaluate.validation_images import ValidationImages
-from gwm_model import Segmenter
+from gwm.formats.model import Model
+from gwm_model import ObjectFinder, Segmenter, save_segmenter
 from tests.helpers.stages import moving_texture
+from tests.helpers.tiny_segmenter import tiny_segmenter
 
 
 @pytest.fixture
@@ -78,3 +80,30 @@ def test_ground_truth_without_a_frame_to_score_is_refused(segmenter: Segmenter, 
         path.unlink()
     with pytest.raises(GwmError, match=r"validation=.* cannot be used: .* has no frame to score"):
         ValidationImages.open(str(tmp_path))
+
+
+@pytest.mark.usefixtures("without_ray")
+@pytest.mark.parametrize("dataset", ["images", "fbms59"])
+def test_a_model_that_needs_tiles_is_scored_with_them(
+    dataset: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tiled = []
+    predict_tiled = ObjectFinder._predict_tiled
+
+    def counted(finder, images, *others):
+        tiled.extend([finder.tiles] * len(images))
+        return predict_tiled(finder, images, *others)
+
+    monkeypatch.setattr(ObjectFinder, "_predict_tiled", counted)
+    monkeypatch.setattr(Model, "default_tiles", 2)
+    monkeypatch.setattr(Segmenter, "default_tiles", 2)
+    monkeypatch.setattr(validation_images, "builtin_segmenter", lambda: segmenter)
+    segmenter = tiny_segmenter().eval()
+    save_segmenter(segmenter, tmp_path / "model")
+    write_truth(data := tmp_path / "data", dataset)
+    places = {"data": str(data), "output": str(tmp_path / "scores"), "model": str(tmp_path / "model")}
+    summary = evaluate(EvaluateConfig(dataset=dataset, report=ReportConfig(num_samples=0), **places))
+    assert tiled == [2] * summary["frames"]
+    scores = ValidationImages.open(str(data)).score(segmenter).scores
+    assert tiled == [2] * 3 * summary["frames"]
+    assert scores["trained"] == round(summary["j_mean"], 4)

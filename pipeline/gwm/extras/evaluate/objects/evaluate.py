@@ -53,7 +53,7 @@ def evaluate_objects(config: EvaluateConfig, truth: ObjectTruth) -> dict[str, An
         paired = Paired([], [], "")
     else:
         truth, paired = _paired(truth, predictions)
-    job = evaluation_job(config, (image_at(each.url) for each in truth.images), of_objects=True)
+    job = evaluation_job(config, (image_at(each.url) for each in truth.images))
     truth, are_new = new_objects(truth, example_images(job.config), config.data, paired.pictures)
     places = [*compress(paired.places, are_new)]
     num_images = len(truth.images)
