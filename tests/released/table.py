@@ -1,11 +1,14 @@
 """Lists every stored output with the command that made it, and with what a rerun of that command does."""
 
+import lzma
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 import pytest
+from safetensors.torch import load, save
 
+from gwm_model.config import WEIGHTS_FILE
 from tests.helpers.released import LATEST_ROOT, RELEASED, restore
 
 CLOSED = None
@@ -62,6 +65,11 @@ class Folder:
         for name in {path.partition("/")[0] for path in paths}:
             stored = RELEASED / self.borrowed.get(name, f"{self.stored}/{name}")
             restore(stored, f"{root}/{name}", made_in=self.made_in, root=root)
+        if (
+            self.stored == "b294a060/outputs" and "model" in paths
+        ):  # it is that of 4e627ee7 with an instance head
+            weights, head = Path(root, "model", WEIGHTS_FILE), RELEASED / "4e627ee7/model/head.safetensors.xz"
+            weights.write_bytes(save(load(lzma.decompress(head.read_bytes())) | load(weights.read_bytes())))
 
     def path_of(self, row: Row) -> Path:
         return RELEASED / self.stored / row.output

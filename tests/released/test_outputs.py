@@ -84,12 +84,14 @@ def root(
 
 @pytest.fixture
 def run(root: str, capfd: pytest.CaptureFixture[str]) -> Run:
-    """Runs a command as people type it, with `@` for the root. Some of its inputs may fail."""
+    """Runs a command as people type it, with `@` for the root. Its inputs may be damaged or unfinished."""
 
     def command(line: str, *, may_fail: bool = False) -> Result:
         words = [word.replace("@", f"{root}/") for word in line.split()]
         if words[0] not in ("prepare", "export", "verify"):
             words.append("report.num_samples=0")
+        if words[0] in ("train", "evaluate", "export"):
+            words.append("allow_unfinished=true")
         capfd.readouterr()
         say_once.cache_clear()
         code = main(words)

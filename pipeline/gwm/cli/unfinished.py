@@ -61,7 +61,9 @@ def wait_for_output(url: str, *, allow_unfinished: bool) -> bool:
         return True
     cause = f"{without_secrets(url)} is unfinished, because {_cause(url, unfinished)}"
     if not allow_unfinished:
-        advice = "run that command to finish it, or use what exists with allow_unfinished=true"
+        advice = "use what exists with allow_unfinished=true"
+        if not ((record := read_record(url)) and record.is_closed):
+            advice = f"run that command to finish it, or {advice}"
         raise GwmError(f"{cause}: {advice}.{_how_to_give_up(url, unfinished[0], jobs)}")
     say(f"gwm: {cause}. Only what exists is used.")
     return False

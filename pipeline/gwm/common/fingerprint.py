@@ -50,7 +50,7 @@ NOT_PART_OF_A_RESULT = (
 it uses: a model is identified by its content, not by its path."""
 WORK_SIZES = ("chunk_images", "batch_size")
 """Options of `gwm segment` that an output records, but that a rerun may still change."""
-ADDED: Mapping[str, Scalar] = {
+NEUTRAL: Mapping[str, Scalar] = {
     "decode.value_range": "[]",
     "decode.tiff_axes": None,
     "decode.tar_field": None,
@@ -82,9 +82,9 @@ ADDED: Mapping[str, Scalar] = {
     "refine.remove_bars": True,
     **{f"refine.{step}": None for step in get_args(RefineStep)},
 }
-"""Options that older outputs lack, with their neutral values. Fingerprints omit these, so that such outputs resume."""
-ADDED_BESIDE_FLOW: Mapping[str, Scalar] = {"decode.stride": 1, "decode.fps": None}
-"""Like ADDED, for options that `gwm prepare` always had and the other commands gained later."""
+"""Options that records and the names of shards omit while they have these values. So a new option changes no name."""
+NEUTRAL_BESIDE_FLOW: Mapping[str, Scalar] = {"decode.stride": 1, "decode.fps": None}
+"""Like NEUTRAL, for the options that only `gwm prepare` always records."""
 
 
 def flatten(config: Any) -> dict[str, Scalar]:
@@ -111,7 +111,7 @@ def fingerprint(config: object, *, exclude: Collection[str] = NOT_PART_OF_A_RESU
 def result_values(config: object, *, exclude: Collection[str] = NOT_PART_OF_A_RESULT) -> dict[str, Scalar]:
     """Returns the flattened options that determine a result, without the excluded keys and sections."""
     values = flatten(config)
-    kept = values.items() - {**ADDED, **({} if "videos" in values else ADDED_BESIDE_FLOW)}.items()
+    kept = values.items() - {**NEUTRAL, **({} if "videos" in values else NEUTRAL_BESIDE_FLOW)}.items()
     kept.discard(("tiles", None))
     if values.get("decode.roi") or values.get("decode.ignore"):
         kept.add(("regions", True))  # their content is compared input by input

@@ -2,11 +2,11 @@
 
 from typing import cast
 
-from gwm.common.fingerprint import ADDED
+from gwm.common.fingerprint import NEUTRAL
 from gwm.formats.record import DatasetRecord
 
 
 def written_min_confidence(record: DatasetRecord) -> float:
     """Returns the `min_confidence` with which `gwm segment` wrote a dataset's objects."""
     value = record.values.get("min_confidence")
-    return float(value) if isinstance(value, int | float) else cast("float", ADDED["min_confidence"])
+    return float(value) if isinstance(value, int | float) else cast("float", NEUTRAL["min_confidence"])

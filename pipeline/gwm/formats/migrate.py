@@ -4,9 +4,12 @@ An earlier output whose format is today's gets today's version number, and goes 
 number, and can be read, scored, exported and trained on, but nothing is written into it.
 """
 
+import json
 import posixpath
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
+
+import pyarrow as pa
 
 from gwm.formats import manifest, ownership
 from gwm.formats.manifest import READERS, ShardEntry, name_digest
@@ -55,6 +58,8 @@ RESIDUAL_OPTIONS = {
     "segmenter.reduced_channels": None,
 }
 """The options with which `architecture=auto` meant the residual head in 0.1.0. With any others, it meant MaskFormer."""
+UNTRACKED_OBJECTS = b"untracked_objects"
+"""The key of a shard's metadata under which one release kept the objects without a track, as JSON by frame."""
 
 
 def migrated(record: dict[str, Any], output: str) -> dict[str, Any]:
@@ -114,6 +119,26 @@ def _architecture(config: Mapping[str, Any]) -> str:
 def _has_receipts(output: str) -> bool:
     """Whether an output has recorded which files are its own from its start. If not, it could replace none of them."""
     return bool(receipts.receipts_of(output, ownership.RECORD))
+
+
+def with_untracked_objects(shard: pa.Table) -> pa.Table:
+    """Returns columns of a mask shard, among them `frame_index`, with the objects that only its metadata has."""
+    untracked = json.loads((shard.schema.metadata or {}).get(UNTRACKED_OBJECTS, "{}"))
+    if not any(untracked.values()):
+        return shard
+    box_column = "gwm_object_boxes" if "gwm_object_boxes" in shard.column_names else "object_boxes"
+    rows = shard.to_pylist()
+    for row in rows:
+        for confidence, rle, box in untracked.get(str(row["frame_index"]), ()):
+            values = {
+                "object_ids": 0,
+                "object_confidences": confidence,
+                "objects_rle": rle.encode(),
+                box_column: box,
+            }
+            for column in values.keys() & row.keys():
+                row[column].append(values[column])
+    return pa.Table.from_pylist(rows, shard.schema)
 
 
 class DoubtfulVideos(NamedTuple):

@@ -1,12 +1,13 @@
 """Reads list files row by row, and columns of Parquet files. Both may come from untrusted sources."""
 
 import io
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache, lru_cache
 from itertools import chain
 from typing import Any, cast
 
+import pyarrow as pa
 import pyarrow.parquet as pq
 
 from gwm.common.console import printable, say_once
@@ -166,11 +167,19 @@ def _rows_of_parquet(url: str, first: int, columns: Sequence[str]) -> list[dict[
 
 
 def read_columns(
-    url: str, names: Sequence[str], limits: DecodeLimits, *, optional: Collection[str] = ()
+    url: str,
+    names: Sequence[str],
+    limits: DecodeLimits,
+    *,
+    optional: Collection[str] = (),
+    convert: Callable[[pa.Table], pa.Table] | None = None,
 ) -> dict[str, list[Any]]:
-    """Reads Parquet columns as lists in the sandbox, or raises GwmError. Missing `optional` ones are all None."""
+    """Reads Parquet columns as lists in the sandbox, or raises GwmError. Missing `optional` ones are all None.
+
+    `convert` is applied to the table of the columns that the file has.
+    """
     with _errors_of(url):
-        return sandboxed(limits, _columns, url, names, optional)
+        return sandboxed(limits, _columns, url, names, optional, convert)
 
 
 @contextmanager
@@ -181,11 +190,15 @@ def _errors_of(url: str, what: str = "Parquet file") -> Iterator[None]:
         raise BadListError(f"{url} is not a {what} that can be read: {error}.") from error
 
 
-def _columns(url: str, names: Sequence[str], optional: Collection[str]) -> dict[str, list[Any]]:
+def _columns(
+    url: str, names: Sequence[str], optional: Collection[str], convert: Callable[[pa.Table], pa.Table] | None
+) -> dict[str, list[Any]]:
     with storage.open_read(url) as file, parser_errors():
         shard = pq.ParquetFile(file, pre_buffer=True)
         lacking = {*optional} - {*shard.schema_arrow.names}
         table = shard.read([name for name in names if name not in lacking])
+        if convert:
+            table = convert(table)
         return {
             name: [None] * table.num_rows if name in lacking else table.column(name).to_pylist()
             for name in names

@@ -14,6 +14,7 @@ from gwm.cli.unfinished import wait_for_output
 from gwm.common.errors import GwmError
 from gwm.formats.dataset import Dataset, own_column
 from gwm.formats.masks import MaskRow, decode_mask, mask_rows, readable_mask
+from gwm.formats.migrate import with_untracked_objects
 from gwm.formats.objects import OBJECT_COLUMNS
 from gwm.formats.rle import decode_in_box
 from gwm.io.listing import in_order
@@ -103,12 +104,12 @@ class _MaskShards:
 
     def _stored(self, unit: str) -> pa.Table:
         """Reads the chosen columns of a shard, and those from which the added ones are made."""
-        needed = [*SIZE_COLUMNS] if self.added else []
+        needed = ["frame_index", *SIZE_COLUMNS] if self.added else ["frame_index"]
         needed += OBJECT_COLUMNS if "object_map" in self.added else ()
         needed += PLACE_COLUMNS if "image" in self.added else ()
         with self.output.open_shard(unit) as file:
             present = [name for name in file.schema_arrow.names if name in {*self.schema.names, *needed}]
-            return file.read(present, use_threads=False)
+            return with_untracked_objects(file.read(present, use_threads=False))
 
     def _chosen(self, table: pa.Table) -> pa.Table:
         """Returns the chosen columns of a shard's table, with nulls for those that it lacks."""

@@ -17,8 +17,10 @@ from gwm.commands.segment_plan import plan_segment
 from gwm.config import DecodeLimits, SegmentConfig
 from gwm.extras.demo.scenes import write_video
 from gwm.extras.render.write_overlay import draw_mask
+from gwm.formats.dataset import Dataset
 from gwm.formats.masks import MaskRow, mask_rows
 from gwm.formats.model import Model
+from gwm.formats.objects import with_objects
 from gwm.formats.record import read_record
 from gwm.inputs.kinds import Source
 from gwm.masks import inference, load_chunk
@@ -249,3 +251,24 @@ def test_a_gpu_gets_large_tiled_shards_whose_large_images_are_compressed(
     is_compressed = {unit.chunk.is_video: isinstance(unit.loaded.pictures[0], bytes) for unit in chunks}
     assert is_compressed == {False: True, True: False}  # the video's frames are small
     assert [len(row.object_ids) for row in segment("tiles=2", "decode.stride=2")] == [2, 2, 2, 2, 0]
+
+
+def test_objects_that_an_earlier_version_kept_in_the_metadata_are_exported(
+    segment: Segment, tmp_path: Path
+) -> None:
+    rows = segment()
+    whole = [exported(tmp_path, name).read_text() for name in ("counts.csv", "tracks.csv")]
+    annotations = json.loads(exported(tmp_path, "coco.json").read_text())["annotations"]
+    output = Dataset.read(f"{tmp_path}/out", kind="masks")
+    (entry,) = output.entries()
+    brief = rows[3].objects.records[2]
+    untracked = json.dumps({3: [[brief.confidence, brief.rle.decode(), brief.box.as_inclusive()]]})
+    tracked = [row.with_confident_objects(0.6).objects for row in rows]
+    table = with_objects(output.read_shard(entry.unit), tracked, output)
+    output.write_shard(
+        entry.unit, table.replace_schema_metadata({**table.schema.metadata, b"untracked_objects": untracked})
+    )
+    assert mask_rows(output.read_shard(entry.unit))[3].object_ids == [1, 2]
+
+    assert [exported(tmp_path, name).read_text() for name in ("counts.csv", "tracks.csv")] == whole
+    assert json.loads(exported(tmp_path, "coco.json").read_text())["annotations"] == annotations

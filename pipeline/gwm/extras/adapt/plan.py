@@ -7,7 +7,7 @@ from itertools import chain, islice
 
 from gwm.common.console import counted, say_once
 from gwm.common.errors import GwmError, as_gwm_error
-from gwm.common.fingerprint import ADDED, flatten
+from gwm.common.fingerprint import NEUTRAL, flatten
 from gwm.common.torch_setup import flush_denormals
 from gwm.config import AdaptConfig, DistillConfig, EstimateFlowConfig
 from gwm.engine.job import Job
@@ -177,7 +177,7 @@ def open_job(
                 f"model={start.url} was fitted to examples, which training without them would undo: add examples=."
             )
     options = {f"objective.{name}": value for name, value in flatten(objective).items()}
-    contents = {key: value for key, value in options.items() if (key, value) not in ADDED.items()}
+    contents = {key: value for key, value in options.items() if (key, value) not in NEUTRAL.items()}
     contents["model_sha256"] = None if start is None else start.sha256
     contents |= {"examples_sha256": examples_sha256} if examples_sha256 else {}
     existing = read_record(config.output)

@@ -23,6 +23,7 @@ from gwm.extras.export.changes import InputChanges, find_changes
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import unit_of
 from gwm.formats.masks import decode_mask, readable_mask
+from gwm.formats.migrate import with_untracked_objects
 from gwm.formats.names import sequence_name
 from gwm.inputs.kinds import KINDS, Source, is_web, suffix_of
 from gwm.inputs.legacy_names import input_url
@@ -277,7 +278,9 @@ def shard_rows(
     for place in places:
         if place.file != opened:
             opened = place.file
-            columns = read_columns(opened, (*ROW_COLUMNS, *more), limits, optional=more)
+            columns = read_columns(
+                opened, (*ROW_COLUMNS, *more), limits, optional=more, convert=with_untracked_objects
+            )
         yield {name: column[place.row] for name, column in columns.items()}
 
 

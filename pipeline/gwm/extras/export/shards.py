@@ -25,7 +25,7 @@ from gwm.extras.export.choice import Choice
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import unit_of
 from gwm.formats.masks import ROW_FIELDS, Inputs, MaskRow, decode_mask, frame_path, readable_mask
-from gwm.formats.migrate import doubtful_videos
+from gwm.formats.migrate import doubtful_videos, with_untracked_objects
 from gwm.formats.names import safe_key
 from gwm.formats.objects import ID_COLUMN, LATER_OBJECT_COLUMNS, OBJECT_SCHEMA, columns_to_read, field_name
 from gwm.inputs.kinds import VIDEO_SUFFIXES, suffix_of
@@ -314,7 +314,7 @@ def _read_rows(shard: str, column_names: Sequence[str], limits: DecodeLimits) ->
     """Reads these columns of a shard in the sandbox, and returns them as rows."""
     optional = [name for name in column_names if field_name(name) in OPTIONAL_FIELDS]
     distinct_names = list(dict.fromkeys(column_names))
-    columns = read_columns(shard, distinct_names, limits, optional=optional)
+    columns = read_columns(shard, distinct_names, limits, optional=optional, convert=with_untracked_objects)
     field_names = [field_name(name) for name in columns]
     values_by_row = zip(*columns.values(), strict=True)
     return [MaskRow(**dict(zip(field_names, values, strict=True))) for values in values_by_row]

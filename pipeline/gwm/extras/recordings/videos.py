@@ -14,6 +14,7 @@ from gwm.config import DecodeLimits, FrameSelection
 from gwm.formats.dataset import Dataset, own_column
 from gwm.formats.manifest import ShardEntry, input_key
 from gwm.formats.masks import Inputs, MaskRow
+from gwm.formats.migrate import with_untracked_objects
 from gwm.inputs.files import with_size
 from gwm.inputs.legacy_names import input_url
 from gwm.inputs.sandbox import sandboxed
@@ -193,7 +194,11 @@ class VideoMasks:
         for shard, next_shard in zip(self._shards, [*self._shards[1:], None], strict=True):
             url = self._output.shard_url(shard.entry.unit)
             columns = read_columns(
-                url, list(dict.fromkeys(wanted)), self._limits, optional=[*names, pts_column]
+                url,
+                list(dict.fromkeys(wanted)),
+                self._limits,
+                optional=[*names, pts_column],
+                convert=with_untracked_objects,
             )
             rows = [dict(zip(columns, values, strict=True)) for values in zip(*columns.values(), strict=True)]
             times_s = [self._time_s(shard, row["frame_index"], row[pts_column]) for row in rows]

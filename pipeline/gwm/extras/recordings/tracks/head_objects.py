@@ -3,7 +3,6 @@
 Objects that get no track stay in the columns, with the ID `NO_TRACK`.
 """
 
-import json
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -23,31 +22,21 @@ from gwm.formats.dataset import Dataset
 from gwm.formats.masks import mask_rows
 from gwm.formats.objects import NO_TRACK, ObjectList, ObjectRecord, with_objects
 from gwm_model.detector.appearance import appearance_descriptors
-from gwm_model.detector.objects import Box
 from gwm_model.extras.tracks.detection import DETECTION
 from gwm_model.extras.tracks.window import LinkSettings
 
-UNTRACKED_OBJECTS_KEY = b"untracked_objects"
-"""The key of the shard's metadata under which earlier versions kept the objects without a track, as JSON."""
 APPEARANCE_PIXELS = 1024
 """An object's appearance descriptor is computed from at most this many of its pixels."""
 
 
 def head_objects(table: pa.Table) -> dict[int, list[ObjectRecord]]:
     """Returns all objects of each readable frame, the most confident first, whether or not the shard was tracked."""
-    untracked = json.loads(table.schema.metadata.get(UNTRACKED_OBJECTS_KEY, "{}"))
     objects_by_frame = {}
     for row in mask_rows(table):
         if row.frame_index is None or not row.separates_objects:
             continue
-        records = list(row.objects)
-        for confidence, rle, box in untracked.get(str(row.frame_index), ()):
-            extent = Box.from_inclusive(*box)
-            records.append(
-                ObjectRecord(rle=rle.encode(), size_px=row.size_px, extent=extent, confidence=confidence)
-            )
         # The stored detections of a frame are in this order.
-        records.sort(key=lambda record: (record.confidence, record.rle), reverse=True)
+        records = sorted(row.objects, key=lambda record: (record.confidence, record.rle), reverse=True)
         objects_by_frame[row.frame_index] = records
     return objects_by_frame
 
@@ -105,9 +94,7 @@ def with_track_ids(table: pa.Table, ids_by_frame: Iterator[list[int]], output: D
         records = [record._replace(id=track_id or NO_TRACK) for record, track_id in pairs]
         records.sort(key=lambda record: (record.id == NO_TRACK, record.id))
         frames[frame] = ObjectList(records, has_confidences=True, has_classes=bool(output.record.classes))
-    table = with_objects(table, [frames.get(frame) for frame in table["frame_index"].to_pylist()], output)
-    metadata = {key: value for key, value in table.schema.metadata.items() if key != UNTRACKED_OBJECTS_KEY}
-    return table.replace_schema_metadata(metadata)
+    return with_objects(table, [frames.get(frame) for frame in table["frame_index"].to_pylist()], output)
 
 
 class TrackClasses:
