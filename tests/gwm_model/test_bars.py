@@ -115,7 +115,7 @@ def box(*, text: str = "", has_label: bool = False) -> Image:
     image = np.tile(np.linspace((210, 40, 40), (180, 30, 30), WIDTH), (HEIGHT, 1, 1)).astype(np.uint8)
     if has_label:
         image[55:95, 55:145] = 240
-    cv2.putText(image, text, (45, 85), cv2.FONT_HERSHEY_SIMPLEX, 1.4, (0, 0, 0), 1)
+    cv2.putText(image, text, (55, 85), cv2.FONT_HERSHEY_SIMPLEX, 1.2, (0, 0, 0), 1)
     return image
 
 
