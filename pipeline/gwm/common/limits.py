@@ -10,6 +10,10 @@ KIB, MIB, GIB = 2**10, 2**20, 2**30
 
 # Folders, patterns and archives
 
+MAX_FOLDER_DEPTH = 200
+"""The most folders in an input's path, with those inside its archive."""
+MAX_BRACES = 100
+"""The most pairs of braces in a pattern."""
 MAX_BRACE_NAMES = 1_000_000
 """The most names to which the braces of a pattern expand."""
 MAX_SIDECAR_BYTES = 1 * MIB
@@ -63,6 +67,13 @@ MAX_ZIPPED_MASK_BYTES = 64 * MIB
 """The largest predicted mask in a zip file, once it is unpacked."""
 
 # Models
+
+MAX_MODEL_DESCRIPTION_BYTES = 16 * MIB
+"""The largest segmenter.json."""
+MAX_MODEL_SIDE_PX = 4096
+"""The largest height or width of a segmenter's input. The default is 252 x 448."""
+MAX_MODEL_LAYERS = 100
+"""The most layers of a segmenter's decoder, and the most blocks of its backbone."""
 
 # Requests to servers
 

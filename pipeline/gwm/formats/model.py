@@ -4,10 +4,11 @@ Callers ask a `Model` what it can do, and run it through the `Predictor` from `o
 """
 
 import hashlib
+import json
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -15,9 +16,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from gwm.common.console import say_once, without_secrets
 from gwm.common.errors import GwmError, as_gwm_error, parsing
+from gwm.common.limits import MAX_MODEL_DESCRIPTION_BYTES
 from gwm.config import EvaluateConfig, SegmentConfig
 from gwm.formats import ownership
 from gwm.formats.masks import MaskRow
+from gwm.formats.model_limits import check_description_size, check_segmenter_size
 from gwm.formats.record import DatasetRecord
 from gwm.inputs.kinds import Source, member_at
 from gwm.io import storage
@@ -192,9 +195,20 @@ def _load(url: str) -> "tuple[Predictor, Capabilities, str]":
     """Loads the model in a folder, and also returns the SHA-256 of its files. Raises GwmError if it cannot be used."""
     with tempfile.TemporaryDirectory(prefix="gwm-") as temporary:
         folder = _fetched(url, Path(temporary))
+        _check_size(folder, url)
         with as_gwm_error((ValueError, OSError), f"model={url} cannot be used"):
             predictor, capabilities = load_model(folder)
             return predictor, capabilities, _sha256(folder)
+
+
+def _check_size(folder: Path, url: str) -> None:
+    """Raises GwmError if a model is past a limit. Any other flaw is left to its loader, which can name it."""
+    subject = f"model={url} cannot be used: its {CONFIG_FILE}"
+    with suppress(OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        with (folder / CONFIG_FILE).open("rb") as file:
+            content = file.read(MAX_MODEL_DESCRIPTION_BYTES + 1)
+        check_description_size(content, subject)
+        check_segmenter_size(json.loads(content)["segmenter"], subject)
 
 
 def _fetched(url: str, to: Path) -> Path:
@@ -212,6 +226,7 @@ def fresh_segmenter(config: SegmenterConfig) -> "Segmenter":
     """Builds a segmenter with an untrained head on a pretrained backbone, whose weights may be in a bucket."""
     from gwm_model.networks.segmenter import build_segmenter
 
+    check_segmenter_size(asdict(config), "The segmenter")
     with storage.local_weights(config.backbone.weights) as weights:
         backbone = replace(config.backbone, weights=weights)
         with as_gwm_error((ValueError, OSError), "segmenter.backbone cannot be built"):
@@ -268,8 +283,11 @@ def refinement_for(url: str, refine: RefineConfig) -> RefineConfig:
 @contextmanager
 def model_description(url: str) -> Iterator[Any]:
     """Yields a model's parsed segmenter.json. Raises GwmError if parsing or using its content fails."""
-    with parsing(f"model={url} cannot be used: its {CONFIG_FILE}"):
-        yield storage.read_json(storage.join(url, CONFIG_FILE))
+    subject = f"model={url} cannot be used: its {CONFIG_FILE}"
+    content = storage.read_bytes(storage.join(url, CONFIG_FILE), 0, MAX_MODEL_DESCRIPTION_BYTES + 1)
+    check_description_size(content, subject)
+    with parsing(subject):
+        yield json.loads(content)
 
 
 def write_typical(url: str, images: str, sources: Sequence[Source]) -> None:

@@ -27,6 +27,8 @@ T = TypeVar("T")
 
 MAX_NAME_BYTES = 245
 """The maximum length of a path component. File systems allow 255 bytes, including the suffixes that gwm adds."""
+MAX_PATH_BYTES = 3072
+"""The maximum length of a path below an output. Linux allows 4,096 bytes, including the output's own path."""
 DIGEST_MARK = "~"
 HIDDEN = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff\\]")
 """Matches control characters, line separators, bidirectional overrides, undecodable bytes and backslashes."""
@@ -52,7 +54,7 @@ def safe_key(name: str, *, is_folder: bool = False) -> str:
     *folders, last = parts = name.split("/")
     files = [] if is_folder else [last]
     folders = folders if files else parts
-    is_plain = all(map(_is_plain, parts))
+    is_plain = len(name.encode(errors="surrogateescape")) <= MAX_PATH_BYTES and all(map(_is_plain, parts))
     if is_plain and not any(part.endswith(WRITTEN) for part in folders):
         return name
     own = hashlib.sha256(name.encode(errors="surrogateescape")).hexdigest()[:32]

@@ -19,6 +19,7 @@ import pyarrow as pa
 
 from gwm.common.console import split_mark, without_secrets
 from gwm.common.errors import BadUrlError, GwmError, ProxyError, UnitError, as_reason
+from gwm.common.limits import MAX_FOLDER_DEPTH
 from gwm.config import DecodeLimits
 from gwm.inputs.archives import ALL_FIELDS, BROKEN, ArchiveEntry, Index, TarReader, ZipReader, split_field
 from gwm.inputs.columns import partition_columns
@@ -78,6 +79,8 @@ def present(url: str) -> Iterator[None]:
     """
     if "\0" in url:
         raise UnitError(f"{without_secrets(url)} is not a valid file name")
+    if url.partition("?")[0].count("/") > MAX_FOLDER_DEPTH + 1:
+        raise UnitError(f"its path has more than the {MAX_FOLDER_DEPTH} folders that gwm takes")
     is_foreign = not storage.is_local(url) and url.partition("://")[0] not in STORAGES
     try:
         yield

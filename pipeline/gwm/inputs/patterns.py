@@ -7,7 +7,7 @@ from functools import cache
 from fsspec.utils import glob_translate
 
 from gwm.common.errors import GwmError
-from gwm.common.limits import MAX_BRACE_NAMES
+from gwm.common.limits import MAX_BRACE_NAMES, MAX_BRACES
 from gwm.inputs.kinds import is_web
 from gwm.io import storage
 
@@ -67,6 +67,10 @@ def literal_start(pattern: str) -> str:
 
 def expand_braces(pattern: str) -> list[str]:
     """Expands the braces in a pattern as a shell does. Raises GwmError if there are too many results."""
+    if pattern.count("{") > MAX_BRACES:
+        raise GwmError(
+            f"A pattern has more than {MAX_BRACES} pairs of braces: name the files in a list instead."
+        )
     expanded: dict[str, None] = {}
     for count, text in enumerate(_expanded(pattern)):
         if count == MAX_BRACE_NAMES:
@@ -96,7 +100,12 @@ def _expanded(pattern: str) -> Iterator[str]:
 
 def glob_matcher(pattern: str) -> Callable[[str], object]:
     """Returns a function that tests a relative path against a glob pattern with `*`, `?`, `[...]` and `**`."""
-    return re.compile(glob_translate(pattern)).fullmatch
+    try:
+        return re.compile(glob_translate(pattern)).fullmatch
+    except ValueError as error:
+        raise GwmError(
+            f"In the pattern {pattern}, ** must stand for whole folders, as in **/*.jpg."
+        ) from error
 
 
 @cache

@@ -6,6 +6,7 @@ A large bucket is listed by several threads, each with a folder of its own. The 
 import base64
 import contextlib
 import os
+import posixpath
 import stat
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -126,29 +127,50 @@ def in_order(function: Callable[[T], R], items: Iterable[T], num_threads: int = 
         threads.shutdown(wait=False, cancel_futures=True)
 
 
-def on_disk(folder: Path, *, is_deep: bool, above: frozenset[str] = frozenset()) -> Iterator[File]:
+def on_disk(folder: Path, *, is_deep: bool) -> Iterator[File]:
     """Yields a local folder's files in the order of an object store, where `b-1` comes before `b/1`.
 
     Symbolic links are followed, but not back into a folder that the walk is in. A broken link is listed, so that its
     reader reports what is missing.
     """
-    real = os.path.realpath(folder)
-    if real in above or not folder.is_dir():
+    if not folder.is_dir():
         return
-    with os.scandir(folder) as entries:  # names alone: a folder may have millions
-        names = sorted(entry.name + "/" * _is_folder(entry) for entry in entries)
-    start = f"{folder.as_posix().rstrip('/')}/"
-    for name in names:
-        if not name.endswith("/"):
-            try:
-                found = os.stat(start + name)  # noqa: PTH116  a Path takes longer than the call
-            except OSError:
-                yield File(start + name, 0)
-            else:
-                if stat.S_ISREG(found.st_mode):
-                    yield File(start + name, found.st_size, version_on_disk(found))
-        elif is_deep:
-            yield from on_disk(folder / name, is_deep=True, above=above | {real})
+    # The folders that the walk is in, by their real paths, each with the paths in it that are still to come.
+    entered = {os.path.realpath(folder): _paths_in(f"{folder.as_posix().rstrip('/')}/")}
+    while entered:
+        real, paths = next(reversed(entered.items()))
+        for path in paths:
+            if not path.endswith("/"):
+                yield from _regular_file(path)
+            elif is_deep and (inner := _real_path(path[:-1], real)) not in entered:
+                entered[inner] = _paths_in(path)
+                break
+        else:
+            entered.popitem()
+
+
+def _paths_in(folder: str) -> Iterator[str]:
+    """Returns the sorted paths in a folder. That of a folder ends in a slash, as does `folder`."""
+    try:
+        with os.scandir(folder) as entries:  # names alone: a folder may have millions
+            names = sorted(entry.name + "/" * _is_folder(entry) for entry in entries)
+    except (FileNotFoundError, NotADirectoryError):  # it has gone since its parent was listed
+        return iter(())
+    return (folder + name for name in names)
+
+
+def _real_path(folder: str, real_parent: str) -> str:
+    if os.path.islink(folder):  # noqa: PTH114  a Path takes longer than the call
+        return os.path.realpath(folder)
+    return posixpath.join(real_parent, posixpath.basename(folder))
+
+
+def _regular_file(path: str) -> tuple[File, ...]:
+    try:
+        found = os.stat(path)  # noqa: PTH116  a Path takes longer than the call
+    except OSError:
+        return (File(path, 0),)
+    return (File(path, found.st_size, version_on_disk(found)),) if stat.S_ISREG(found.st_mode) else ()
 
 
 def version_on_disk(found: os.stat_result) -> str:
