@@ -59,12 +59,20 @@ def wait_for_output(url: str, *, allow_unfinished: bool) -> bool:
     unfinished = unfinished_jobs(jobs)
     if not unfinished:
         return True
-    cause = f"{without_secrets(url)} is unfinished, because {_cause(url, unfinished)}"
+    record = read_record(url)
+    cause = (
+        f"{without_secrets(url)} is unfinished, because {_cause(unfinished, record.root if record else '')}"
+    )
     if not allow_unfinished:
-        advice = "use what exists with allow_unfinished=true"
-        if not ((record := read_record(url)) and record.is_closed):
-            advice = f"run that command to finish it, or {advice}"
-        raise GwmError(f"{cause}: {advice}.{_how_to_give_up(url, unfinished[0], jobs)}")
+        finish = (
+            "finish it with the gwm that began it"
+            if record and record.is_closed
+            else "run that command to finish it"
+        )
+        raise GwmError(
+            f"{cause}: {finish}, or use what exists with allow_unfinished=true."
+            f"{_how_to_give_up(url, unfinished[0], jobs)}"
+        )
     say(f"gwm: {cause}. Only what exists is used.")
     return False
 
@@ -120,10 +128,10 @@ def _wait_for(url: str) -> _Waited:
     return _Waited(jobs, was_running=running != first)
 
 
-def _cause(url: str, unfinished: list[JobState]) -> str:
+def _cause(unfinished: list[JobState], root: str) -> str:
     """Names the first of an output's unfinished jobs, and counts the others."""
-    job, record = unfinished[0], read_record(url)
-    inputs = printable(inputs_url(job, record.root if record else ""))
+    job = unfinished[0]
+    inputs = printable(inputs_url(job, root))
     named = f"gwm {job.command}" + f" of {inputs}" * bool(inputs) + f" with part={job.part}" * bool(job.part)
     cause = "was interrupted" if job.progress else "has yet to run with the other parts"
     return f"{named} {cause}" + f", and {len(unfinished) - 1:,} more did not finish" * (len(unfinished) > 1)

@@ -10,9 +10,9 @@ from gwm.common.errors import NothingToDoError, UnitError
 from gwm.config import DecodeLimits, FrameSelection
 from gwm.engine.stage import failed
 from gwm.formats.manifest import ShardEntry, input_key, input_versions
-from gwm.inputs.checksums import checksum
-from gwm.inputs.files import Contents, read_contents
-from gwm.inputs.kinds import Source
+from gwm.inputs.checksums import UNKNOWN, checksum
+from gwm.inputs.files import Contents, is_there, read_contents
+from gwm.inputs.kinds import MISSING, Source
 from gwm.inputs.layouts import FRAMES_SUFFIX
 from gwm.inputs.sandbox import sandboxed
 from gwm.media.ffmpeg.index import SLOWEST_BYTES_PER_S, VideoIndex
@@ -33,7 +33,12 @@ STATUSES: tuple[Status, ...] = ("skipped", "quarantined")
 
 def whole_unit(name: str, source: Source) -> Unit:
     """Returns the unit that stands for a whole video or archive, with the key and the version of its file."""
-    keys, versions = input_key(source.name, source.size_bytes), input_versions([checksum(source)], [source])
+    found = checksum(source)
+    if (
+        found == UNKNOWN and source.version and not is_there(source.url)
+    ):  # a rerun must notice that it is back
+        source = replace(source, version=MISSING)
+    keys, versions = input_key(source.name, source.size_bytes), input_versions([found], [source])
     return Unit(unit=name, source=source.name, keys=keys, versions=versions)
 
 

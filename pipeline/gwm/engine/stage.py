@@ -19,6 +19,7 @@ from gwm.common.console import printable, without_secrets
 from gwm.common.errors import NothingToDoError, UnitError
 from gwm.common.placement import TaskPlacement
 from gwm.formats.dataset import Dataset
+from gwm.inputs.files import InputAwayError
 from gwm.resume.units import Bundle, Ended, Failure, Outcome, Timed, Unit, add_seconds, bare, unit_of
 
 In = TypeVar("In")
@@ -114,6 +115,7 @@ def failed(unit: Unit, stage: str, error: UnitError) -> Failure:
         traceback="".join(traceback.format_exception(error)),
         attempts=error.attempts,
         is_passing=error.is_passing,
+        is_away=isinstance(error, InputAwayError),
         is_skipped=isinstance(error, NothingToDoError),
     )
 
@@ -133,7 +135,8 @@ class LastStage(Stage[In, Outcome]):
         entry = failure.unit.entry()
         if failure.is_skipped:
             return Outcome.of(failure.unit, "done", self.output.skip(entry, failure.reason))
-        if not failure.is_passing:
+        is_passing = failure.is_passing or (failure.is_away and failure.unit.was_there)
+        if not is_passing:
             self.output.quarantine(
                 entry,
                 stage=failure.stage,
@@ -142,6 +145,6 @@ class LastStage(Stage[In, Outcome]):
                 attempts=failure.attempts,
             )
         outcome = Outcome.of(failure.unit, "quarantined", entry, reason=failure.reason)
-        if failure.is_passing:
+        if is_passing:
             outcome.entry = None
         return outcome

@@ -293,6 +293,15 @@ class Dataset:
                     writer.add(known.stamped(entry))
         writer.write()
 
+    def forget_stamps(self) -> None:
+        """Forgets the storage versions of all inputs, which say nothing of the copies in another place."""
+        writer = manifest.PartWriter(self.url)
+        for rows in self._known_rows(self._folders()):
+            for entry in manifest.entries_of(rows):
+                checksums = manifest.encode_checksums(entry.versions)
+                writer.add(replace(entry, versions=manifest.decode_checksums(checksums)))
+        writer.write()
+
     def read_shard(self, unit: str, columns: Sequence[str] | None = None) -> pa.Table:
         """Reads a shard of this output, by default all its columns. Raises GwmError if it is damaged.
 

@@ -2,9 +2,9 @@
 
 import posixpath
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import compress
+from itertools import compress, filterfalse
 from typing import NamedTuple
 
 import numpy as np
@@ -25,6 +25,7 @@ from gwm.formats.manifest import (
 )
 from gwm.formats.shard_index import ShardTable
 from gwm.inputs.checksums import UNKNOWN, UNLISTED, checksum, is_sampled, stamp, stamp_of
+from gwm.inputs.clip_lists import times_in
 from gwm.inputs.kinds import MISSING, Source
 from gwm.inputs.still_images import StillImages
 from gwm.io import storage
@@ -53,6 +54,16 @@ class Held(NamedTuple):
     """The record's position in the index, for `Manifest.not_found`."""
 
 
+class Content(NamedTuple):
+    """What identifies an input, whatever its name."""
+
+    size: int
+    """Its size as the manifest records it, which is ANY_SIZE if it is unknown."""
+    checksum: int
+    clip: str
+    """The times of the clip, if a list names only that part of the file."""
+
+
 class Manifest:
     """Looks up, by name and size, which input files an output has processed. It scales to hundreds of millions."""
 
@@ -76,6 +87,7 @@ class Manifest:
         self._is_changed = np.zeros(len(self), np.bool_)  # it takes no memory until it is written
         self._looked_up: tuple[list[str], Places] = [], np.empty(0, np.int64)
         self._keeps_columns: bool | None = None
+        self._keeps_in_doubt: Callable[[Source], bool] | None = None
         self._described: dict[int, list[Source]] = {}
         self.archives_to_reread: set[str] = set()
         """The archives whose members may have other `keep_columns` by now, as `verify` has found."""
@@ -151,6 +163,13 @@ class Manifest:
         """Makes `verify` also note the inputs whose key or `keep_columns` may have been corrected, as for masks."""
         self._keeps_columns = keeps_columns
 
+    def redo_if_in_doubt(self, unless: Callable[[Source], bool]) -> None:
+        """Makes `verify` mark the inputs that may have changed as changed, as a job that can process them needs.
+
+        `unless` tells whether there is another reason for a large input's new stamp.
+        """
+        self._keeps_in_doubt = unless
+
     def verify(self, sources: Sequence[Source]) -> None:
         """Checksums the inputs that were rewritten at the same size, and marks the changed ones as not current."""
         if not len(self) or not (sources := [s for s in sources if s.version or self._is_described(s)]):
@@ -162,7 +181,9 @@ class Manifest:
             source, (_, _, size, expected, stamped) = sources[number], own[number].item()
             if not _fits(size, source.size_bytes) or source.name in self.archives_to_reread:
                 continue
-            if expected == UNKNOWN and stamped == stamp(MISSING) ^ source.row_hash:  # it is there now
+            was_missing = stamped == stamp(MISSING) ^ source.row_hash
+            may_be_readable = self._keeps_in_doubt is not None and source.version not in ("", MISSING)
+            if expected == UNKNOWN and (was_missing or may_be_readable):  # it could not be read then
                 self._is_changed[self._places(source.name)] = True
             elif expected != UNKNOWN and source.version and stamped != stamp(source.version):
                 doubtful[source] = stamped
@@ -171,18 +192,30 @@ class Manifest:
         self._compare_checksums(doubtful)
 
     def _compare_checksums(self, doubtful: Mapping[Source, int]) -> None:
-        """Settles inputs, given with their recorded stamps, by their checksums. Names those that stay in doubt."""
+        """Settles inputs, given with their recorded stamps, by their checksums. These leave large ones in doubt."""
         if len(doubtful) >= MANY_TO_READ:
             say_once(
                 "gwm: many inputs were copied or touched since the last run, so their checksums are compared."
             )
-        for source, found in zip(doubtful, in_order(checksum, doubtful), strict=True):
-            if found != UNKNOWN:
-                self._settle(source, found)
-        restamped = (
-            s for s, old in doubtful.items() if old not in (UNKNOWN, s.row_hash) and s.version != UNLISTED
-        )
-        _say_unproven([each for each in restamped if not self._is_changed[self._places(each.name)[0]]])
+        compared = zip(doubtful, in_order(checksum, doubtful), strict=True)
+        checksums = {source: found for source, found in compared if found != UNKNOWN}
+        rewritten = [
+            source
+            for source, found in checksums.items()
+            if found == self.checksum_of(source.name)
+            and doubtful[source]
+            not in (UNKNOWN, source.row_hash)  # else no earlier version of the file is known
+            and source.version != UNLISTED
+        ]
+        in_doubt = [*compress(rewritten, in_order(is_sampled, rewritten))]
+        if self._keeps_in_doubt is None:
+            _say_unproven(in_doubt)
+        else:
+            for source in filterfalse(self._keeps_in_doubt, in_doubt):
+                self._is_changed[self._places(source.name)] = True
+                del checksums[source]
+        for source, found in checksums.items():
+            self._settle(source, found)
 
     def _is_described(self, source: Source) -> bool:
         """Whether an input's rows hold values from a list, a metadata file or an archive's other files."""
@@ -236,6 +269,31 @@ class Manifest:
             else entry
         )
 
+    def contents_of(self, names: Collection[int]) -> Iterator[tuple[int, Content]]:
+        """Yields the hash of the name and the content of these inputs, as far as their checksums are known."""
+        is_named = np.isin(self._records["name"], np.fromiter(names, np.uint64))
+        return self._contents(is_named & (self._records["checksum"] != UNKNOWN))
+
+    def contents_with(self, checksums: Collection[int], *, apart_from: Collection[int]) -> Iterator[Content]:
+        """Yields the content of the unchanged inputs that have these checksums, apart from those of some names."""
+        is_chosen = np.isin(self._records["checksum"], np.fromiter(checksums, np.uint32)) & ~self._is_changed
+        is_chosen &= ~np.isin(self._records["name"], np.fromiter(apart_from, np.uint64))
+        return (content for _, content in self._contents(is_chosen))
+
+    def _contents(self, is_chosen: npt.NDArray[np.bool_]) -> Iterator[tuple[int, Content]]:
+        records = self._records[is_chosen]
+        holders = np.unique(records["holder"]).tolist()
+        clips = (
+            times_in(entry.input_name) if entry.video_units else "" for entry in self.entries.take(holders)
+        )
+        clip_of = dict(zip(holders, clips, strict=True))
+        for name, holder, size, found, _ in records.tolist():
+            yield name, Content(size % HAS_ERROR, found, clip_of[holder])
+
+    def knows_all(self, hashes: npt.NDArray[np.uint64]) -> bool:
+        """Whether earlier runs have processed inputs with all of these name hashes."""
+        return bool(len(self)) and bool((self._first_places(hashes) >= 0).all())
+
     def units_at(self, places: Places) -> list[ShardEntry]:
         """Returns the distinct work units that processed the input files at these positions of the index."""
         return self.entries.take(np.unique(self._records["holder"][places]).tolist())
@@ -278,12 +336,11 @@ class Manifest:
 
 def _say_unproven(unchanged: Sequence[Source]) -> None:
     """Names the rewritten inputs that count as unchanged, although only samples of them were compared."""
-    if names := [each.name for each in compress(unchanged, in_order(is_sampled, unchanged))]:
+    if names := [each.name for each in unchanged]:
         say_once(
             f"gwm: {counted(len(names), 'large input')} may have changed, or may only have been copied or touched: "
             f"{printable(', '.join(names[:MOST_NAMED]))}{', …' * (len(names) > MOST_NAMED)}. Samples of the bytes are "
-            "the same, so the earlier results stay. To process an edited file again, rename it, and rerun gwm segment "
-            "or gwm prepare with prune=true."
+            "the same, so the earlier results are used. A rerun of their job brings these up to date."
         )
 
 

@@ -19,7 +19,7 @@ from typing import Any, Literal, NamedTuple
 
 from gwm.common.fingerprint import digest
 from gwm.formats import ownership
-from gwm.formats.older_states import states_from_progress
+from gwm.formats.migrate import states_from_progress
 from gwm.formats.ownership import receipts
 from gwm.io import storage
 from gwm.io.listing import in_order

@@ -55,6 +55,8 @@ def checksum(source: Source) -> int:
             return _of_file(source.url, size_bytes, source.version)
         files = {file.url: file for file in storage.list_details(source.url, is_deep=False)}
         frames = frames_among(files)
+        if not frames:
+            return UNKNOWN
         some = (files[url] for url in frames[:: 1 + len(frames) // MAX_FRAMES])
         return checksum_of_bytes(str([*in_order(lambda file: _of_file(*file), some)]).encode())
     return UNKNOWN

@@ -41,6 +41,12 @@ def clips_of(video: Source, row: Mapping[str, object], column: str | None) -> It
         yield replace(video, name=f"{video.name}/{times}{suffix}", span_s=span)
 
 
+def times_in(name: str) -> str:
+    """Returns the times in the name that `clips_of` gives a clip, such as `1.5-4`; empty for any other name."""
+    found = re.search(r"\.\w+/([\d.]+-(?:[\d.]+|inf))\.\w+$", name)
+    return found[1] if found else ""
+
+
 def _spans(cells: Mapping[str, object], chosen: str | None) -> list[Span] | None:
     column, takes_pairs = chosen or CLIPS, chosen is None
     if column in cells:

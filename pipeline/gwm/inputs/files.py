@@ -47,7 +47,7 @@ from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.tiff import is_stack, is_stack_at_a_glance
 from gwm.inputs.web import fetch_all, too_large
 from gwm.io import storage
-from gwm.io.storage_errors import is_about_one_file, was_replaced
+from gwm.io.storage_errors import is_about_one_file, is_away, was_replaced
 from gwm_model.errors import first_line
 from gwm_model.image_io.decoding import TIFF_MARK
 
@@ -71,6 +71,10 @@ TRUSTED_FOR_S = 1.0
 """How long an open remote archive is assumed to be unchanged before its version is checked again."""
 
 
+class InputAwayError(UnitError):
+    """An input's file is not there, perhaps only for a moment."""
+
+
 @contextmanager
 def present(url: str) -> Iterator[None]:
     """Turns the errors of a missing or unreadable file into UnitError, so that they do not end the job.
@@ -92,7 +96,7 @@ def present(url: str) -> Iterator[None]:
             is_own = not is_web(url) and url.partition("://")[0] not in storage.S3
         if not (is_own or (is_foreign and not lacks_package)) or isinstance(error, ProxyError):
             raise
-        of_unit = UnitError(as_reason(error))
+        of_unit = (InputAwayError if is_away(cause) and not is_web(url) else UnitError)(as_reason(error))
         of_unit.is_passing = was_replaced(cause) or lacks_package
         raise of_unit from error
     except (UnitError, MemoryError, ElsewhereError):
@@ -208,9 +212,9 @@ def read_input(url: str, *, max_bytes: int, timeout_s: float, skip_noai: bool = 
             file, size_bytes = held_reader(member.archive).open(member.position, member.name)
             content = file.read(size_bytes) if size_bytes <= max_bytes else b""
     except ElsewhereError as error:
-        return read_input(
-            _beside(member, str(error)), max_bytes=max_bytes, timeout_s=timeout_s, skip_noai=skip_noai
-        )
+        with _named_by_row():
+            elsewhere = _beside(member, str(error))
+            return read_input(elsewhere, max_bytes=max_bytes, timeout_s=timeout_s, skip_noai=skip_noai)
     if size_bytes > max_bytes:
         raise UnitError(too_large(shown(url), max_bytes))
     return content
@@ -241,7 +245,7 @@ def open_input(url: str) -> Iterator[BinaryIO]:
             with _errors_of(url):
                 file = cast("BinaryIO", _reader(member.archive, file).open(member.position, member.name)[0])
         except ElsewhereError as error:
-            with present(elsewhere := _beside(member, str(error))):
+            with _named_by_row(), present(elsewhere := _beside(member, str(error))):
                 file = opened.enter_context(storage.open_read(elsewhere))
         try:
             yield file
@@ -425,6 +429,15 @@ def _beside(member: Member, path: str) -> str:
     if (other := member_at(url)) and suffix_of(other.archive) == PARQUET:
         raise UnitError(f"{shown(member.url)} cannot be read: its path names a row, not a file")
     return Reach(folder, json.loads(os.environ.get(TRUST_VARIABLE, "null"))).marked(url, is_relative)
+
+
+@contextmanager
+def _named_by_row() -> Iterator[None]:
+    """Makes a missing file that a Parquet row names an ordinary failure, since no listing has ever shown that file."""
+    try:
+        yield
+    except InputAwayError as error:
+        raise UnitError(str(error)) from error
 
 
 def _folder_of(archive: str) -> str:

@@ -57,14 +57,16 @@ class S3Listing:
         for page in self._side_by_side(self._folders(prefix, depth)):
             yield page if done.isdisjoint(page.urls) else page.where([key not in done for key in page.urls])
 
-    def existing(self, keys: Sequence[str]) -> set[str]:
-        """Returns those of some sorted keys that exist, by listing their common prefix, or longer ones if need be."""
+    def versions(self, keys: Sequence[str]) -> dict[str, str]:
+        """Returns the ETags of those of some sorted keys that exist, by listing their common prefix, or longer ones."""
         prefix = _common_start(*keys)
         response = self._request(Bucket=self._bucket, Prefix=prefix)
         if len(keys) == 1 or not response.get("IsTruncated"):
-            return {*_keys_in(response).urls}.intersection(keys)
+            listed = _keys_in(response)
+            version_of = dict(zip(listed.urls, listed.versions, strict=True))
+            return {key: version_of[key] for key in keys if key in version_of}
         groups = ([*group] for _, group in groupby(keys, lambda key: key[: len(prefix) + 1]))
-        return {*chain.from_iterable(in_order(self.existing, groups, RANGES_AT_ONCE))}
+        return dict(chain.from_iterable(map(dict.items, in_order(self.versions, groups, RANGES_AT_ONCE))))
 
     def _continued(self, prefix: str, responses: Iterator[Response]) -> Iterator[Files]:
         """Yields the keys of a deep listing's responses; after PAGES_AHEAD, it lists the others in ranges."""

@@ -14,7 +14,7 @@ import shutil
 import tempfile
 import time
 import uuid
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from http import HTTPStatus
@@ -271,9 +271,16 @@ def existing_by_listing(urls: Iterable[str]) -> set[str]:
         split_protocol(urls[0])[0] not in S3 or "--x-s3/" in urls[0]
     ):  # a directory bucket lists whole folders only
         return existing(urls)
-    by_key = {url.split("/", 3)[3]: url for url in urls}
+    return {*versions_on_s3(urls)}
+
+
+def versions_on_s3(urls: Sequence[str]) -> dict[str, str]:
+    """Returns the versions of those of some files in one bucket that exist. Neighbouring names share a request."""
+    by_key = {"/".join(url.split("/")[3:]): url for url in urls}
     with explained(urls[0]):
-        return {by_key[key] for key in _s3_listing(urls[0]).existing(sorted(by_key))}
+        return {
+            by_key[key]: version for key, version in _s3_listing(urls[0]).versions(sorted(by_key)).items()
+        }
 
 
 def list_temporary_files(url: str, *, older_than_s: float) -> Iterator[str]:

@@ -122,6 +122,13 @@ def is_about_one_file(error: BaseException | None) -> bool:
     return isinstance(error, FileNotFoundError) or (isinstance(error, OSError) and error.errno in _OWN_ERRNO)
 
 
+def is_away(error: BaseException | None) -> bool:
+    """Whether an error says that a file is not there, or that its disk does not answer. Both may pass."""
+    if isinstance(error, FileNotFoundError | NotADirectoryError):
+        return True
+    return isinstance(error, OSError) and error.errno == errno.EIO
+
+
 def was_replaced(error: BaseException | None) -> bool:
     """Whether an error says that a file was replaced while it was read."""
     return type(error).__name__ == REPLACED

@@ -96,6 +96,8 @@ class LoadedImages:
     """Height and width of every image, after rotation by its EXIF orientation."""
     errors: Sequence[str]
     """Each image's error message, or an empty string if it is readable."""
+    away: Sequence[int] = ()
+    """The positions of the images whose files were not there."""
     pictures: Sequence[Downscaled] = ()
     """The readable images, downscaled: the pixels of still images, and JPEGs of frames and of very large stills."""
     decoded: Sequence[Image] = ()

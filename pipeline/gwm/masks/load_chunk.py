@@ -22,8 +22,8 @@ from gwm.formats.camera_networks import distilled_input_px
 from gwm.formats.flow_reader import read_video_flow
 from gwm.formats.manifest import input_versions
 from gwm.inputs.checksums import UNKNOWN, checksum, checksum_of_bytes
-from gwm.inputs.files import is_bucket_object, read_if_small
-from gwm.inputs.kinds import Source, is_web, member_at
+from gwm.inputs.files import InputAwayError, is_bucket_object, read_if_small
+from gwm.inputs.kinds import MISSING, Source, is_web, member_at
 from gwm.inputs.sandbox import decoding_notes, each_sandboxed, sandboxed
 from gwm.inputs.web import Downloads, Fetched
 from gwm.masks.chunks import Chunk, ImageChunk, LoadedChunk, LoadedImages, VideoChunk
@@ -109,9 +109,14 @@ class ChunkLoader:
 
     def load(self, chunk: Chunk) -> LoadedImages:
         """Returns a chunk's images. Raises UnitError if none of a video chunk's frames can be decoded."""
-        if isinstance(chunk, ImageChunk):
-            return self._load_image_chunk(chunk)
-        return self._load_video_chunk(chunk)
+        loaded = (
+            self._load_image_chunk(chunk) if isinstance(chunk, ImageChunk) else self._load_video_chunk(chunk)
+        )
+        if (
+            loaded.away and chunk.was_there
+        ):  # rows with this error would stay when the video or archive is back
+            raise InputAwayError(loaded.errors[loaded.away[0]])
+        return loaded
 
     def _load_video_chunk(self, chunk: VideoChunk) -> LoadedImages:
         """Returns a chunk's frames, with their flow if the job uses it. Closes the video unless a chunk follows."""
@@ -164,9 +169,16 @@ class ChunkLoader:
             self._downloads = _start_downloads([*chunk.files.urls, *chunk.ahead], self._config.decode)
         checksums: dict[str, int] | None = None if chunk.archive or not chunk.inputs else {}
         loaded = load_stills(chunk.files, ahead=self._downloads, checksums=checksums, **self._still_options())
-        if checksums:
-            input_checksums = (checksums.get(source.url, UNKNOWN) for source in chunk.inputs)
-            chunk.versions = input_versions(input_checksums, chunk.inputs)
+        if checksums is not None:
+            inputs = [*chunk.inputs]
+            for position in loaded.away:
+                if inputs[position].version:  # a rerun must notice that it is back
+                    inputs[position] = replace(inputs[position], version=MISSING)
+                    checksums.pop(inputs[position].url, None)
+            if checksums or loaded.away:
+                chunk.versions = input_versions(
+                    (checksums.get(source.url, UNKNOWN) for source in inputs), inputs
+                )
         return loaded
 
     def _still_options(self) -> dict[str, Any]:
@@ -266,7 +278,9 @@ def load_stills(
         if with_alpha:
             for_alpha.append(cast("Image", by_downscaler[1]))
     errors = [_error_message(result) for result in results]
-    return LoadedImages(sizes_px=sizes_px, errors=errors, pictures=downscaled, for_alpha=for_alpha)
+    return LoadedImages(
+        sizes_px=sizes_px, errors=errors, away=_away(results), pictures=downscaled, for_alpha=for_alpha
+    )
 
 
 def _web_urls(urls: Sequence[str]) -> list[str]:
@@ -382,8 +396,14 @@ def _load_frame_files(
         images=np.stack(frames) if frames else np.empty((0, 3, *input_px), np.uint8),
         sizes_px=sizes_px,
         errors=[_error_message(result) for result in results],
+        away=_away(results),
         pictures=jpegs,
     )
+
+
+def _away(results: Sequence[object]) -> list[int]:
+    """Returns the positions of the results which say that a file was not there."""
+    return [position for position, result in enumerate(results) if isinstance(result, InputAwayError)]
 
 
 def _error_message(result: object) -> str:

@@ -53,6 +53,15 @@ def _refuse_misfits(table: pa.Table, inputs: Sequence[Source], types: Sequence[t
             raise GwmError(f"keep_columns: {reason}.")
 
 
+def has_correction(output: Dataset, entries: Sequence[ShardEntry], source: Source) -> bool:
+    """Whether a video's or an image's rows in these shards have another key or other columns than it has now."""
+    written = next((entry for entry in entries if entry.num_rows), None)
+    if written is None:
+        return False
+    table = output.read_shard(written.unit)
+    return with_values(table, [source], output.record.kept_types) is not table
+
+
 def with_values(table: pa.Table, inputs: Sequence[Source], types: Sequence[tuple[str, str]]) -> pa.Table:
     """Returns the table with the keys and columns of `inputs` in their rows; the very same one if it has them."""
     values_by_source = {source.name: _column_values(source) for source in inputs}

@@ -4,6 +4,7 @@ Several jobs may share an output. A job's *scope* is all names that its `images=
 existed. Only a missing input in that scope is *gone*, and may be pruned. Nothing here changes an output.
 """
 
+from array import array
 from collections.abc import Callable
 from functools import cached_property
 from typing import NamedTuple
@@ -120,7 +121,8 @@ class MissingCounts:
     """
 
     def __init__(self, scope: JobScope) -> None:
-        self.num_gone = 0
+        self.gone = array("Q")
+        """The name hashes of the inputs that are gone."""
         self.num_of_other_jobs = 0
         self._scope = scope
         self._counted_videos: set[int] = set()
@@ -154,7 +156,7 @@ class MissingCounts:
     def add_known(self, missing: Missing, *, gone: set[int]) -> None:
         """Counts a unit's missing inputs, given the name hashes of those that are gone."""
         uncounted = missing.name_hashes - self._counted_videos
-        self.num_gone += len(uncounted & gone)
+        self.gone.extend(uncounted & gone)
         self.num_of_other_jobs += len(uncounted - gone)
         if missing.entry.video_units:
             self._counted_videos |= uncounted

@@ -60,6 +60,7 @@ def follow_move(
     moved = _with_root(output, root, inputs=storage.absolute(spec) if root == folder else None)
     if not writes:
         return moved
+    output.forget_stamps()
     update_record(output.url, moved.record.values, root=root, shared=moved.record.has_other_inputs)
     say_once(f"gwm: the inputs of {output.url} have moved from {output.root} to {root}.", logging.INFO)
     return Dataset.found(output.url) or moved

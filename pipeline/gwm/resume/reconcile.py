@@ -5,7 +5,7 @@ work that it still needs. `finished.py` and `missing.py` judge the results, and 
 """
 
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache
 
 from gwm.common.console import counted, say_once
@@ -20,6 +20,7 @@ from gwm.resume.corrections import correct_rows
 from gwm.resume.finished import EarlierCounts, FinishedInputs
 from gwm.resume.missing import JobScope, Missing, MissingCounts
 from gwm.resume.removals import Removals
+from gwm.resume.renames import renamed_inputs
 from gwm.resume.units import Input, Outcome
 
 
@@ -58,6 +59,8 @@ class Reconciler:
         self._removals = Removals(output, manifest)
         self._counts = EarlierCounts()
         self._missing_counts = MissingCounts(self._scope)
+        self._num_gone = 0
+        """How many inputs are gone, apart from those that were only renamed."""
         self._has_list = False
         """Whether any input comes from a list file."""
         self._has_unchecked = False
@@ -122,11 +125,14 @@ class Reconciler:
             self._counts.add_video(results.settled)
         return work
 
-    def reconcile_missing(self, is_in_part: Callable[[int], bool]) -> None:
+    def reconcile_missing(
+        self, is_in_part: Callable[[int], bool], new_inputs: Callable[[], Iterable[Source]]
+    ) -> None:
         """Counts the inputs that the complete listing has not shown, and with `prune=true` prunes those that are gone.
 
-        A video whose frames are now still images is scheduled for deletion in any case. `is_in_part` tells by the hash
-        of its name whether `part=` assigns an input to this job; all others are left alone.
+        Renamed inputs, and videos whose frames are now still images, are scheduled for deletion in any case.
+        `is_in_part` tells by the hash of its name whether `part=` assigns an input to this job; all others are left
+        alone. `new_inputs` lists the inputs without results, of all parts.
         """
 
         @cache  # a video has many units
@@ -142,24 +148,32 @@ class Reconciler:
             if entry.is_video and is_replaced_by_stills(entry.source):
                 self._removals.schedule_result(entry.source, entry)
             elif self._prune and self._may_delete:
-                self._count_and_prune(missing)
+                self._missing_counts.add_known(missing, gone=self._prune_gone(missing))
             else:
                 self._missing_counts.add(missing)
         self._missing_counts.count_unread()
-        self._counts.add_gone(self._missing_counts.num_gone)
+        gone = self._missing_counts.gone
+        looks_for_renames = not self._prune and (self._may_delete or self._is_dry)
+        renamed = renamed_inputs(self._manifest, gone, new_inputs) if gone and looks_for_renames else set()
+        if renamed and self._may_delete:
+            for entry, name_hashes in self.finished.not_looked_up():
+                if own := name_hashes & renamed:
+                    self._prune_gone(Missing(entry, own))
+        self._num_gone = len(gone) - len(renamed)
+        self._counts.add_gone(self._num_gone)
 
-    def _count_and_prune(self, missing: Missing) -> None:
-        """Counts a unit's missing inputs, and schedules the results of those that are gone for deletion.
+    def _prune_gone(self, missing: Missing) -> set[int]:
+        """Schedules the results of those of a unit's missing inputs that are gone for deletion; returns their hashes.
 
         The files of loose images are deleted at once, so that their names need not be kept.
         """
         gone_names = self._scope.gone_names(missing)
-        self._missing_counts.add_known(missing, gone={name_hash(name) for name in gone_names})
         for name in gone_names:
             self._removals.schedule_result(name, missing.entry)
         is_image_chunk = not missing.entry.video_units
         if is_image_chunk:
             delete_image_files(gone_names, self._output)
+        return {name_hash(name) for name in gone_names}
 
     def update_output(self) -> None:
         """Writes corrected keys and `keep_columns` into the shards, and deletes the scheduled results if allowed."""
@@ -177,12 +191,12 @@ class Reconciler:
     def warn_of_stale_results(self) -> None:
         """Tells the user which results are out of date, or may be, and yet stay in the output."""
         url = self._output.url
-        num_gone = self._missing_counts.num_gone
+        num_gone = self._num_gone
         num_of_other_jobs = self._missing_counts.num_of_other_jobs
         if num_gone and not self._prune:
             say_once(
                 f"gwm: {url} still has the results of {counted(num_gone, 'input')} that {self._spec} no "
-                "longer has, as after deleting, moving or correcting; prune=true removes them."
+                "longer has, as after deleting or correcting; prune=true removes them."
             )
         if num_of_other_jobs and self._has_list:
             say_once(
@@ -191,7 +205,7 @@ class Reconciler:
             )
         if self._has_unchecked:
             say_once(
-                "gwm: listed files in a bucket or on the web are not checked for changes; to have one processed "
-                "again, run once without its row and with prune=true.",
+                "gwm: listed files that no listing shows, as on the web, are not checked for changes; to have one "
+                "processed again, run once without its row and with prune=true.",
                 logging.INFO,
             )

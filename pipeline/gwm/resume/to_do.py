@@ -6,21 +6,25 @@ import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
-from functools import cached_property
-from itertools import accumulate, chain, groupby, islice, takewhile
+from functools import cached_property, partial
+from itertools import accumulate, chain, compress, filterfalse, groupby, islice, takewhile
 from typing import get_args
+
+import numpy as np
+import numpy.typing as npt
 
 from gwm.common.errors import GwmError
 from gwm.config import PrepareConfig, SegmentConfig
 from gwm.formats.dataset import Dataset
 from gwm.formats.flow_folders import has_flow_folder
 from gwm.formats.input_index import Manifest
-from gwm.formats.manifest import input_key, name_hash, name_hashes
+from gwm.formats.manifest import input_key, name_hashes
 from gwm.formats.record import DatasetRecord
 from gwm.formats.side_files import SideFiles
 from gwm.inputs.columns import TEXT, columns_of_partitions, types_of
 from gwm.inputs.files import with_size
 from gwm.inputs.kinds import Kind, Source, is_web
+from gwm.inputs.listed_versions import with_listed_versions
 from gwm.inputs.lists import listed_name
 from gwm.inputs.search import Search, input_root, searched_by
 from gwm.inputs.sources import find_inputs, say_repeated_keys, unpacked
@@ -28,6 +32,7 @@ from gwm.inputs.still_images import Found, StillImages, as_sequence, joined, sou
 from gwm.io import storage
 from gwm.media.runs import WINDOW_CHUNKS
 from gwm.resume.comparison import name_below, was_video
+from gwm.resume.corrections import has_correction
 from gwm.resume.missing import JobScope
 from gwm.resume.moves import follow_move
 from gwm.resume.reconcile import Reconciler
@@ -89,13 +94,19 @@ class JobInputs:
         self._num_listed = 0
         self._listing: Iterator[Found] | None = None
         """The inputs that follow the cached ones; None if the next iteration must list them all."""
+        self._of_other_parts: list[npt.NDArray[np.uint64]] = []
+        """The name hashes of the inputs that the latest listing has left to other parts."""
+        self._has_moved = False
 
         if output is None:
             self.root = input_root(self.spec)
             next(iter(self), None)  # raises if there is no input
         else:
+            former_root = output.root
             output = follow_move(output, self.spec, config.decode, self.manifest, writes=not is_dry)
-            self.output = output
+            self.output, self._has_moved = output, output.root != former_root
+            if self._has_moved:
+                self.forget_manifest(output)
             self.root = output.root or input_root(self.spec)
 
     def __iter__(self) -> Iterator[Source]:
@@ -109,7 +120,7 @@ class JobInputs:
         """
         yield from self._cache
         if self._listing is None:
-            self._listing, self._num_listed = self._found_in_part(), 0
+            self._listing, self._num_listed = with_listed_versions(self._found_in_part()), 0
         for found in self._listing:
             self._kinds_seen.add("image" if isinstance(found, StillImages) else found.kind)
             self._update_cache(found)
@@ -145,14 +156,27 @@ class JobInputs:
 
     def _found_in_part(self) -> Iterator[Found]:
         """Lists afresh the input files that `part=` assigns to this job."""
-        for found in self._found():
-            if self.config.part is None:
-                yield found
-            elif isinstance(found, StillImages):
-                if own := found.where([*map(self.is_mine, name_hashes(found.names).tolist())]):
-                    yield own
-            elif self.is_mine(name_hash(found.name)):
-                yield found
+        if self.config.part is None:
+            yield from self._found()
+            return
+        self._of_other_parts = []
+        for batch in _in_batches(self._found()):
+            hashes = name_hashes(_names_in(batch))
+            is_own = [*map(self.is_mine, hashes.tolist())]
+            self._of_other_parts.append(hashes[np.logical_not(is_own)])
+            if not isinstance(batch, StillImages):
+                yield from compress(batch, is_own)
+            elif own := batch.where(is_own):
+                yield own
+
+    def _new_inputs(self, manifest: Manifest, *, has_work: bool) -> Iterator[Source]:
+        """Yields the inputs of all parts that have no current results. It lists them again only if there are any."""
+        if not has_work and all(map(manifest.knows_all, self._of_other_parts)):
+            return
+        for batch in _in_batches(self.found() if self.config.part is None else self._found()):
+            sources = [*batch]
+            places = manifest.plain_places(_names_in(batch), [source.size_bytes for source in sources])
+            yield from filterfalse(manifest.current, compress(sources, places < 0))
 
     def _inputs_of_all_parts(self) -> Iterator[Source]:
         """Returns the inputs regardless of `part=`, from the cache if the job has no parts."""
@@ -272,19 +296,28 @@ class JobInputs:
             manifest = self.output.read_manifest(retry=self.config.retry_quarantined)
         else:
             manifest = self.output.take_up()
-        self._watch_for_corrections(manifest)
+        self._watch(manifest)
         return manifest
 
-    def _watch_for_corrections(self, manifest: Manifest) -> None:
-        """Makes the manifest of a masks job note the inputs whose key or `keep_columns` may have been corrected."""
+    def _watch(self, manifest: Manifest) -> None:
+        """Makes the manifest note the inputs that may have changed, and for masks those with corrected rows."""
+        manifest.redo_if_in_doubt(unless=self._explains_new_stamp)
         if isinstance(self.config, SegmentConfig):
             manifest.watch_rows(keeps_columns=bool(self._record.kept_types))
+
+    def _explains_new_stamp(self, source: Source) -> bool:
+        """Whether a large input's stamp has changed through a move of the project, or a correction of its rows."""
+        if self._has_moved or not source.row_hash or self.output is None:
+            return self._has_moved
+        return source.kind == "archive" or has_correction(
+            self.output, self.manifest().current(source), source
+        )
 
     def take_up(self, output: Dataset, *, retry: bool = False) -> Manifest:
         """Reloads and returns the output's index of finished inputs, first freeing the old one (maybe gigabytes)."""
         self.forget_manifest(output)
         self._manifest = output.take_up(retry=retry)
-        self._watch_for_corrections(self._manifest)
+        self._watch(self._manifest)
         return self._manifest
 
     def forget_manifest(self, output: Dataset) -> None:
@@ -319,15 +352,17 @@ class JobInputs:
         replaced, before they are processed again, and with `prune` also the results of inputs that no longer exist.
         """
         self._manifest = manifest
-        self._watch_for_corrections(manifest)
+        self._watch(manifest)
         clips_allowed = self.clips_allowed(manifest)
         reconciler = Reconciler(
             self.config, dataset, manifest, retry=retry, may_delete=tidy, is_dry=self.is_dry
         )
         collector = _WorkCollector(self.config, reconciler, clips_allowed, checks_keys=tidy)
 
+        has_work = False
         for batch in _in_batches(self.found()):
             for work in collector.add(batch):
+                has_work = True
                 reconciler.update_output()  # outdated results must go before new ones are written
                 yield from reconciler.drain_counts()
                 yield work
@@ -335,18 +370,21 @@ class JobInputs:
             # A long run of finished inputs must not look like a listing that hangs.
             yield from reconciler.drain_counts()
 
-        self._finish_reconciling(reconciler, dataset, manifest)
+        last_images = [*collector.take_images()]
+        self._finish_reconciling(reconciler, dataset, manifest, has_work=has_work or bool(last_images))
         yield from reconciler.drain_counts()
         if self._is_rerun and (tidy or self.is_dry):
             reconciler.warn_of_stale_results()
-        yield from collector.take_images()
+        yield from last_images
 
-    def _finish_reconciling(self, reconciler: Reconciler, dataset: Dataset, manifest: Manifest) -> None:
+    def _finish_reconciling(
+        self, reconciler: Reconciler, dataset: Dataset, manifest: Manifest, *, has_work: bool
+    ) -> None:
         """Updates the output after the whole listing, for the inputs that were merely touched or no longer exist."""
         if not self.is_dry:
             dataset.record_stamps(manifest)
         if dataset.root:
-            reconciler.reconcile_missing(self.is_mine)
+            reconciler.reconcile_missing(self.is_mine, partial(self._new_inputs, manifest, has_work=has_work))
         reconciler.update_output()
 
 
@@ -362,6 +400,10 @@ def _in_batches(found: Iterable[Found]) -> Iterator[Sequence[Source]]:
                 parts, count = [], 0
         if parts:
             yield joined(parts)
+
+
+def _names_in(batch: Sequence[Source]) -> Sequence[str]:
+    return batch.names if isinstance(batch, StillImages) else [source.name for source in batch]
 
 
 def _as_listed(video: Source) -> Source:

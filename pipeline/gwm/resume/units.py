@@ -88,6 +88,11 @@ class Unit(Timed):
     notes: Sequence[str] = ()
     """Messages for the user, which the driver prints when it gets the unit's outcome."""
 
+    @property
+    def was_there(self) -> bool:
+        """Whether the unit's video or archive could be read when the unit was planned."""
+        return bool(self.video_units) and self.entry().content is not None
+
     def entry(self) -> ShardEntry:
         """Returns this unit of work's row for the manifest (the index of finished work), without shard details."""
         return ShardEntry(
@@ -209,6 +214,8 @@ class Failure:
     attempts: int = 1
     is_passing: bool = False
     """Whether the failure is transient, so that the unit is not quarantined and a rerun tries it again."""
+    is_away: bool = False
+    """Whether the unit's file was not there."""
     is_skipped: bool = False
     """Whether the unit is valid and merely has nothing to compute, such as a clip without motion."""
 

@@ -207,7 +207,7 @@ def test_few_listings_find_the_taken_names_in_a_large_folder() -> None:
         return {"Contents": found[:1000], "IsTruncated": len(found) > 1000}
 
     wanted = [f"masks/{number:06d}.png" for number in range(49_900, 50_156)]
-    assert S3Listing("bucket", request).existing(wanted) == set(wanted[::2])
+    assert S3Listing("bucket", request).versions(wanted).keys() == set(wanted[::2])
     assert len(prefixes) == 3
 
 

@@ -89,7 +89,10 @@ def test_every_kind_gives_the_masks_of_loose_files(
 def test_a_rerun_does_only_what_is_new_or_unfinished(
     run_segment: Any, jpegs: list[bytes], tmp_path: Path
 ) -> None:
-    tars = [write_tar(tmp_path / f"in/{name}.tar", numbered(jpegs)) for name in "abcd"]
+    tars = [write_tar(tmp_path / f"in/{name}.tar", numbered(jpegs)) for name in "abc"]
+    tars.append(
+        write_tar(tmp_path / "in/d.tar", numbered(jpegs[::-1]))
+    )  # no other is its copy under a new name
     assert sum(run_segment(tmp_path / "in", f"part={part}/2").summary["images"] for part in (1, 2)) == 44
     lost = next(path for path in (tmp_path / "out/shards").iterdir() if b"b.tar/004.jpg" in path.read_bytes())
     lost.unlink()

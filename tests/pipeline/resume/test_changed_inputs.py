@@ -145,7 +145,11 @@ def test_added_replaced_moved_and_deleted_inputs(
     is_loose = layout in LAYOUTS[:4]
     corpus.items = {"a.bmp": (2, "new"), "sorted/b.bmp": (1, "cube"), "c.bmp": (3, "cone")}
     corpus.write()
-    assert describe(config)["inputs"] == ({"left": 3, "gone": 1} if is_loose else {"left": 1, "gone": 0})
+    assert describe(config)["inputs"] == ({"left": 3, "gone": 0} if is_loose else {"left": 1, "gone": 0})
+    segment(config)
+    assert results(config.output) == fresh(config)
+    del corpus.items["c.bmp"]
+    corpus.write()
     say_once.cache_clear()
     capsys.readouterr()
     segment(config)
@@ -240,7 +244,7 @@ def test_the_row_of_a_web_image_is_corrected_without_fetching_it(
     assert [(row["key"], row["input_quality"], row["error"]) for row in rows(config.output)] == [
         ("2", "bad", None)
     ]
-    assert "on the web are not checked for changes" in capsys.readouterr().err
+    assert "as on the web, are not checked for changes" in capsys.readouterr().err
 
 
 def test_a_listed_file_that_goes_or_comes_is_noticed(segment_stages: StagesOfSegment, tmp_path: Path) -> None:
@@ -249,7 +253,7 @@ def test_a_listed_file_that_goes_or_comes_is_noticed(segment_stages: StagesOfSeg
     assert segment(config)["errors"] == 1
     (tmp_path / "a.bmp").rename(tmp_path / "b.bmp")
     summary = segment(config)
-    assert (summary["images"], summary["errors"], summary["gone"]) == (1, 0, 1)
+    assert (summary["images"], summary["errors"], "gone" in summary) == (1, 0, False)
 
 
 def test_a_list_prunes_nothing_of_a_disk_that_is_not_mounted(

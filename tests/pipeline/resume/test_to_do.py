@@ -39,6 +39,7 @@ def units(outcomes: list[Outcome]) -> dict[str, int]:
 
 
 def test_what_joins_changes_or_goes_is_all_that_is_done(segment_stages: Any, folder: Path) -> None:
+    write_photograph(folder / "r.png", side=28)  # unlike the others, so that its deletion is no renaming
     config = segment_stages.config()
     assert done(segment_stages.run(config)) == 20
     first = segment_stages.masks(config)

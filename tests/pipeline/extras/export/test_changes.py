@@ -308,7 +308,7 @@ def test_a_frame_that_is_also_a_still_image_is_exported_once(
 
 @pytest.mark.parametrize("is_listed", [False, pytest.param(True, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("kind", ["image", "tar", "frames"])
-def test_an_edit_between_the_samples_of_a_checksum_is_reported(
+def test_an_edit_between_the_samples_of_a_checksum_is_processed_again(
     kind: str,
     is_listed: bool,
     segment_stages: Any,
@@ -332,12 +332,10 @@ def test_an_edit_between_the_samples_of_a_checksum_is_reported(
     with (dog / "1.bmp" if kind == "frames" else dog).open("r+b") as file:
         file.seek(5000)
         file.write(bytes(500))
-    for command, given in ((names_in_coco, config.output), (segment, config)):
-        (line,) = warnings(command, given)
-        assert f"touched: {dog.name}. " in line
-    assert not warnings(segment, config)
-    dog.rename(inputs.path("elk"))
-    assert segment(replace(config, images=inputs.spec, prune=True))["images"] == inputs.num_images
+    (line,) = warnings(names_in_coco, config.output)
+    assert f"touched: {dog.name}. " in line
+    assert [segment(config)["images"] for _ in range(2)] == [inputs.num_images, 0]
+    assert not warnings(names_in_coco, config.output)
 
 
 @pytest.mark.parametrize(
