@@ -8,7 +8,6 @@ SEPARATORS = re.compile(r"[\s_()[\]-]")
 """Matches what people put between and around the words of a heading."""
 
 
-@lru_cache(maxsize=2**14)  # every row of a table asks for the same
 def folded(heading: str) -> str:
     """Returns a heading as it is compared: `File name`, `FileName` and `file_name` all become `filename`."""
     return SEPARATORS.sub("", heading).casefold()
@@ -30,4 +29,9 @@ def headings_for(names: Iterable[str], headings: Collection[str]) -> list[str]:
 
 def cells_named(names: Iterable[str], row: Mapping[str, object]) -> dict[str, object]:
     """Returns those cells of a row that the names mean, under these names."""
-    return {name: row[heading] for name in names if (heading := heading_for(name, row)) is not None}
+    return {name: row[heading] for name, heading in _meant((*names,), (*row,))}
+
+
+@lru_cache(maxsize=64)  # every row of a table asks for the same
+def _meant(names: tuple[str, ...], headings: tuple[str, ...]) -> list[tuple[str, str]]:
+    return [(name, heading) for name in names if (heading := heading_for(name, headings)) is not None]

@@ -79,7 +79,8 @@ class Reach:
 
 def located(entry: str, folder: str) -> tuple[str, bool]:
     """Resolves a path from a list file in `folder` to a URL. Returns it, and whether the path was relative."""
-    if "://" in entry or entry.startswith(("/", "~")):
+    is_at_home = entry.startswith("~") and entry.isprintable()  # a NUL in a user's name raises ValueError
+    if "://" in entry or entry.startswith("/") or is_at_home:
         return entry if is_web(entry) else storage.absolute(entry), False
     has_dots = not is_web(folder) and not {".", ".."}.isdisjoint(entry.split("/"))
     return storage.absolute((storage.follow if has_dots else storage.join)(folder, entry)), True

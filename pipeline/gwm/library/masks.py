@@ -53,7 +53,7 @@ def read_masks(
             is n on the n-th object of the row's lists, counted from 1, and 0 elsewhere.
         images: whether to add the image or frame as `image`, RGB uint8 [H, W, 3]; or the inputs' path, if they have
             moved. As an export does, this first lists the inputs, to find those that have changed.
-        decode: options for reading those images, such as `{"trust_lists": False}`.
+        decode: options for reading those images, such as `{"trust_lists": True}`.
         allow_unfinished: whether to read what exists of an output whose job was interrupted or lacks a part.
 
     Raises:

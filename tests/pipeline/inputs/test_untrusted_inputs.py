@@ -73,6 +73,10 @@ def test_where_the_entries_of_a_list_may_lead() -> None:
     assert [mark_of(entry, bucket, False) for entry in ("x/a.jpg", "../lists2/a.jpg")] == ["", REFUSED]
 
 
+def test_an_entry_that_names_no_possible_user_is_a_relative_path() -> None:
+    assert located("~a\0.jpg", "/lists") == ("/lists/~a\0.jpg", True)
+
+
 def test_no_spelling_leads_out_of_the_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     entries = ("refused://~/a.jpg", "refused://file:///a.jpg", "local:///a.jpg", "x/../../a.jpg", "a\0.jpg")
