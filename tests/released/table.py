@@ -40,6 +40,8 @@ class Row:
     """The option that a refusal advises."""
     left_out: tuple[str, ...] = ()
     """The videos whose frames may have been misread, so that an export of images leaves them out."""
+    also_reads: tuple[str, ...] = ()
+    """What the command names by a relative path."""
     has_same_masks: bool = False
     """Whether the method has stayed, so that its model gives these masks again."""
 
@@ -62,7 +64,7 @@ class Folder:
     def restore(self, row: Row, root: str) -> None:
         """Puts an output and all that its command names into a folder or bucket."""
         paths = [word.partition("@")[2] for word in row.command.split() if "@" in word]
-        for name in {path.partition("/")[0] for path in paths}:
+        for name in {path.partition("/")[0] for path in (*paths, *row.also_reads)}:
             stored = RELEASED / self.borrowed.get(name, f"{self.stored}/{name}")
             restore(stored, f"{root}/{name}", made_in=self.made_in, root=root)
         if (
@@ -139,7 +141,7 @@ FOLDERS = [
     Folder("043925b6/tiff", "/tiff", [
         Row(f"prepare @videos @flow {DIS} decode.clip_frames=4 decode.short_side_px=null skip_motionless=false"),
         Row("segment @videos @masks model=@model chunk_images=4 precision=float32 write_files=false",
-            left_out=("composite.tif", "hyperstack.tif", "plain.tif")),
+            left_out=("archive.zip/composite.tif", "composite.tif", "hyperstack.tif", "plain.tif")),
     ], FIRST_MODEL),
     Folder("58b494cd/tiffs", "/tiffs", [
         Row("segment @videos @masks model=@model chunk_images=16 precision=float32 write_files=false",
@@ -152,7 +154,7 @@ FOLDERS = [
         Row("segment @photos @masks model=@model cutouts=true write_objects=true", has_same_masks=True),
     ], FIRST_MODEL),
     Folder("557ec1a1/flow-files", "/tmp/flow-files", [
-        Row("prepare @frames @flow estimate_flow.files=@files estimate_flow.gaps=1", 0),
+        Row("prepare @frames @flow estimate_flow.files=files estimate_flow.gaps=1", 0, also_reads=("files",)),
     ]),
     Folder("557ec1a1/jobs", "/tmp/jobs", [
         Row(f"prepare @videos/a @finished {JOBS}", 0),

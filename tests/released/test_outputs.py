@@ -2,10 +2,12 @@
 
 import json
 import re
+import shutil
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from dataclasses import replace
 from io import BytesIO
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import botocore.session
@@ -19,6 +21,8 @@ from gwm.cli.main import main
 from gwm.common.console import say_once
 from gwm.common.errors import DONE, PARTIAL
 from gwm.formats.flow_reader import FrameReader, open_flow_dataset
+from gwm.formats.names import sequence_name
+from gwm.formats.record import read_record
 from gwm.io import storage
 from gwm.resume.verify import verify
 from gwm.training import loop
@@ -75,10 +79,10 @@ def root(
     if row.tier == "slow":
         request.getfixturevalue("dinov2_weights")
     monkeypatch.setattr("gwm.cli.unfinished.SILENT_AFTER_S", 0)  # killed jobs were on another machine
-    monkeypatch.chdir(tmp_path)
     is_on_s3 = getattr(request, "param", "disk") == "s3"
     url = request.getfixturevalue("s3").url if is_on_s3 else str(tmp_path / "project")
     folder.restore(row, url)
+    monkeypatch.chdir(tmp_path if is_on_s3 else url)
     return url
 
 
@@ -178,34 +182,51 @@ def test_flow_is_read_exported_and_trained_on(row: Row, root: str, run: Run) -> 
     assert versions_of(output) == before
 
 
-def write_as_truth(masks: dict[tuple[str, int | None], np.ndarray], folder: Path) -> None:
-    """Writes the masks of still images and of videos as two datasets, `images` and `fbms59`."""
-    for (source, frame), mask in masks.items():
-        path = PurePosixPath(source.replace("../", ""))
-        if frame is None:
-            files = (
-                folder / "images/images" / path.with_suffix(".jpg"),
-                folder / "images/masks" / path.with_suffix(".png"),
-            )
-        else:
-            name = f"{path.stem if path.suffix in ('.mp4', '.mkv') else path.name}/{frame:05d}"
-            files = folder / f"fbms59/JPEGImages/{name}.jpg", folder / f"fbms59/Annotations/{name}.png"
-        for file in files:
-            file.parent.mkdir(parents=True, exist_ok=True)
-            Image.fromarray(mask.astype(np.uint8) * 255).save(file)
+def write_truth(mask: np.ndarray, image: Path, label: Path) -> None:
+    for file in (image, label):
+        file.parent.mkdir(parents=True, exist_ok=True)
+        Image.fromarray(mask.astype(np.uint8) * 255).save(file, "PNG")
+
+
+def write_still_as_truth(mask: np.ndarray, original: Path, dataset: Path) -> None:
+    """Writes a dataset of one image. A copy of the original, if that is a file, tells it from its namesakes."""
+    image = dataset / "images" / original.name.partition("?")[0]
+    write_truth(mask, image, dataset / "masks" / f"{image.stem}.png")
+    if original.is_file():
+        shutil.copy(original, image)
+
+
+def write_video_as_truth(masks: dict[int, np.ndarray], source: str, dataset: Path) -> None:
+    """Writes a dataset of one video, of which only the frames with a mask are annotated."""
+    for frame in range(max(masks) + 1):
+        name = f"{sequence_name(source)}/{frame:05d}"
+        label = dataset / f"Annotations/{name}.png"
+        write_truth(masks.get(frame, masks[max(masks)]), dataset / f"JPEGImages/{name}.jpg", label)
+        if frame not in masks:
+            label.unlink()
 
 
 @pytest.mark.parametrize(("folder", "row"), cases(MASKS))
 def test_masks_are_scored_and_exported(row: Row, root: str, run: Run) -> None:
+    """Each input's own masks are its ground truth. That names videos without their folders, so namesakes have none."""
     output = f"{root}/{row.output}"
     before, masks = versions_of(output), stored_masks(output)
-    write_as_truth(masks, Path(root, "own-truth"))
-    scores = [
-        run(f"evaluate {output} {truth} dataset={truth.name} output=@scores-{truth.name}").summary
-        for truth in Path(root, "own-truth").iterdir()
-    ]
-    assert sum(each["frames"] for each in scores) == len(masks) > 0
-    assert {each["j_mean"] for each in scores} == {1}
+    by_source = defaultdict(dict)
+    for (source, frame), mask in masks.items():
+        by_source[source][frame] = mask
+    sequences = Counter(sequence_name(source) for source, own in by_source.items() if None not in own)
+    for number, (source, own) in enumerate(by_source.items()):
+        truth = Path(root, f"truth-{number}")
+        if None in own:
+            write_still_as_truth(own[None], Path(read_record(output).root, source), truth)
+        elif sequences[sequence_name(source)] == 1:
+            write_video_as_truth(own, source, truth)
+        else:
+            continue
+        dataset = "images" if None in own else "fbms59"
+        scores = run(f"evaluate {output} {truth} dataset={dataset} output=@scores-{number}").summary
+        assert (scores["frames"], scores["j_mean"]) == (len(own), 1), source
+    assert [*Path(root).glob("scores-*")]
 
     run(f"export {output} @png format=png")
     areas = [np.count_nonzero(Image.open(file)) for file in Path(root, "png").rglob("*.png")]
@@ -313,7 +334,7 @@ def test_an_output_grows_by_a_copy_of_an_input_and_by_another_job(row: Row, root
     before, num_rows = shard_versions(output), len(stored_rows(output))
     content = storage.read_bytes(f"{root}/{inputs[1:]}/{name}")
     storage.write_bytes(f"{root}/{inputs[1:]}/copy-{name}", content)
-    storage.write_bytes(f"{root}/later/{name}", content)
+    storage.write_bytes(f"{root}/later/other-{name}", content)
     units_each = 2 if inputs == "@videos" else 1
     assert run(row.command).summary["units"]["done"] == units_each
     own_model = "model=@learned/model" if row.output == "learned" else ""

@@ -27,6 +27,7 @@ from gwm.formats.migrate import with_untracked_objects
 from gwm.formats.names import sequence_name
 from gwm.inputs.kinds import KINDS, Source, is_web, suffix_of
 from gwm.inputs.legacy_names import input_url
+from gwm.inputs.lists import name_today
 from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.tables import read_columns
 from gwm.io import storage
@@ -96,7 +97,8 @@ class Predictions:
         for (_, frame), places in self.places.items():
             for place in places:
                 index = frame if isinstance(frame, int) else None
-                source = videos.get(place.source) or self._source(place, index)
+                video = None if index is None else videos.get(place.source)
+                source = video or self._source(place, index)
                 by_picture[Picture(source, index)][place] = None
         changed = self.changes.by_unit.values() if self.changes else ()
         gone = {name for own in changed for name in own if own[name] in ("moved", "deleted", "unlisted")}
@@ -137,10 +139,12 @@ class Predictions:
             name = name.replace("\\", "/")[: -len(".png")]
             return Source(url=storage.join(self.url, name), name=name, kind="image")
         root = self.changes and (self.changes.output.root or self.changes.spec)
-        url = input_url(root if root and not is_web(root) else self.url, place.source)
+        may_be_signed = self.changes and self.changes.output.record.is_closed and "?" in place.source
+        name = name_today(place.source) if may_be_signed else place.source
+        url = input_url(root if root and not is_web(root) else self.url, name)
         if frame_index is None:
-            return Source(url=url, name=place.source, kind="image")
-        return Source(url=url, name=place.source, kind="video" if suffix_of(url) in KINDS else "frames")
+            return Source(url=url, name=name, kind="image")
+        return Source(url=url, name=name, kind="video" if suffix_of(url) in KINDS else "frames")
 
     def _only(self, found: list[Place], frame: str) -> Place | None:
         if not found:
