@@ -184,7 +184,7 @@ class Manifest:
             was_missing = stamped == stamp(MISSING) ^ source.row_hash
             may_be_readable = self._keeps_in_doubt is not None and source.version not in ("", MISSING)
             if expected == UNKNOWN and (was_missing or may_be_readable):  # it could not be read then
-                self._is_changed[self._places(source.name)] = True
+                self.mark_changed(source.name)
             elif expected != UNKNOWN and source.version and stamped != stamp(source.version):
                 doubtful[source] = stamped
             elif self._is_described(source):
@@ -212,7 +212,7 @@ class Manifest:
             _say_unproven(in_doubt)
         else:
             for source in filterfalse(self._keeps_in_doubt, in_doubt):
-                self._is_changed[self._places(source.name)] = True
+                self.mark_changed(source.name)
                 del checksums[source]
         for source, found in checksums.items():
             self._settle(source, found)

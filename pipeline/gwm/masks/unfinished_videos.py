@@ -70,6 +70,7 @@ def _unfinished(job: Job[SegmentConfig], inputs: JobInputs) -> list[Input]:
         for source in reconciler.reconcile_unchanged_images(sources)
     ]
     reconciler.update_output()
+    job.output.record_stamps(manifest)
     return [work for work in works if work is not None]
 
 

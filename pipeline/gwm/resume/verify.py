@@ -110,7 +110,7 @@ def _check_shards(dataset: Dataset, parts: Sequence[str]) -> tuple[list[ShardEnt
 def _with_listed_versions(found: ShardEntry, listed: Sequence[ShardEntry]) -> ShardEntry:
     """Returns a shard's row with the input versions of its newest row in the manifest, since shards store no stamps."""
     for entry in reversed(listed):
-        if entry.sha256 in ("", found.sha256):
+        if entry.sha256 in ("", found.sha256) and entry.keys == found.keys:
             return replace(found, versions=entry.versions)
     return found
 
