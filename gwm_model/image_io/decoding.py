@@ -15,6 +15,7 @@ import PIL.Image
 from PIL.ExifTags import Base
 from PIL.ImageOps import exif_transpose
 
+from gwm_model.image_io.estimated_range import is_given
 from gwm_model.image_io.originals import (
     Original,
     described,
@@ -28,26 +29,20 @@ from gwm_model.image_io.tiff.pixels import TiffFrame, TooLargeError
 from gwm_model.image_io.tiff.reader import TiffReader
 from gwm_model.image_io.tiff.stream import TiffError
 from gwm_model.image_io.value_range import (
-    FAR_BEYOND,
+    WHOLE_RANGE,
     between,
     bulk_range,
     common_range,
+    is_flat,
+    levels_of,
+    range_for,
     thinned,
     values_of,
-    with_objects,
 )
 from gwm_model.images import Image
 
 NOTES = logging.getLogger(__name__)
 """Gets a clause for the user wherever reading a file took a decision, such as which of its bands are colours."""
-CLIPPING_NOTE = (
-    "some images have objects that are brighter than white or darker than black, so their detail is clipped; "
-    "decode.value_range=[BLACK,WHITE] sets a wider range in a new output"
-)
-FLAT_NOTE = (
-    "some images use so little of the value range that they have little contrast; unless they are empty, process "
-    "them separately, or set decode.value_range=[BLACK,WHITE] in a new output"
-)
 FIRST_FRAME_NOTE = "of a TIFF stack that is given as one image, only the first frame is read"
 CUT_OFF_NOTE = "a TIFF is cut off behind its first image, which is read as a still image"
 
@@ -63,8 +58,6 @@ IN_COLOUR = cv2.IMREAD_COLOR | cv2.IMREAD_ANYDEPTH
 AS_STORED = cv2.IMREAD_ANYCOLOR | cv2.IMREAD_ANYDEPTH
 MAX_PIXELS = 2**30
 """The default limit on an image's pixels, which is OpenCV's own."""
-MIN_GREY_LEVELS = 16
-"""The user is told of images whose values span fewer of the 256 grey levels, as 12 bits do in the range of 16."""
 
 
 class UnreadableImageError(ValueError):
@@ -81,9 +74,9 @@ def decode_file(
 ) -> Image:
     """Decodes a file's bytes by OpenCV's flags, in its channel order (BGR); raises UnreadableImageError.
 
-    `value_range` is black and white of an image with more than 8 bits: empty for the whole range of its type, and None
-    to measure them in this image. Colours are those that a viewer shows (`Original.shown`). `tiff_axes`, such as CYX,
-    names the axes of a TIFF in place of the file's own names.
+    `value_range` is black and white of an image with more than 8 bits: as in `range_for`, or None to measure them in
+    this image. Colours are those that a viewer shows (`Original.shown`). `tiff_axes`, such as CYX, names the axes of a
+    TIFF in place of the file's own names.
     """
     if TIFF_MARK.match(encoded) and flags == cv2.IMREAD_GRAYSCALE:
         pixels = _decode_tiff(name, encoded, None, max_pixels, tiff_axes).pixels
@@ -133,7 +126,7 @@ def tiff_errors(name: str) -> Iterator[None]:
 
 
 def tiff_original(
-    name: str, picture: TiffFrame, value_range: Sequence[float] | None, *, with_16_bits: bool = False
+    picture: TiffFrame, value_range: Sequence[float] | None, *, with_16_bits: bool = False
 ) -> Original:
     """Scales a frame of a TIFF to 8-bit RGB; `value_range` is as in `decode_file`. `with_16_bits` also fills `deep`."""
     for note in picture.notes:
@@ -143,7 +136,7 @@ def tiff_original(
     if picture.is_void is not None and picture.is_void.all():
         pixels: Image | None = np.zeros(values.shape, np.uint8)
     else:
-        pixels = values if values.dtype == np.uint8 else _scaled(name, values, value_range, picture.is_void)
+        pixels = values if values.dtype == np.uint8 else _scaled(values, value_range, picture.is_void)
     if pixels is None:  # these are libtiff's two ways of rounding
         pixels = (values >> 8 if is_grey else (values.astype(np.uint32) + 128) // 257).astype(np.uint8)
     pixels = _as_shown(pixels, picture)
@@ -186,7 +179,7 @@ def _decode_tiff(
     with_16_bits: bool = False,
 ) -> Original:
     picture = first_tiff_picture(name, encoded, max_pixels, tiff_axes)
-    return tiff_original(name, picture, value_range, with_16_bits=with_16_bits)
+    return tiff_original(picture, value_range, with_16_bits=with_16_bits)
 
 
 def _with_three_channels(image: npt.NDArray[Any]) -> npt.NDArray[Any]:
@@ -222,7 +215,7 @@ def _as_stored(
         else:
             image = cv2.imdecode(data, flags) if data.size else None
             if flags == IN_COLOUR and data.size and (image is None or image.dtype != np.uint8):
-                image = _in_8_bits(name, data, value_range)
+                image = _in_8_bits(data, value_range)
     except cv2.error as error:
         if error.code == cv2.Error.StsNoMem:
             raise MemoryError(error.err) from error
@@ -266,55 +259,33 @@ def _read_heif(name: str, encoded: bytes, flags: int, max_pixels: int) -> Image 
         return None
 
 
-def _in_8_bits(name: str, data: npt.NDArray[np.uint8], value_range: Sequence[float] | None) -> Image | None:
+def _in_8_bits(data: npt.NDArray[np.uint8], value_range: Sequence[float] | None) -> Image | None:
     """Decodes an image with more than 8 bits, and scales it to 8-bit BGR; returns None if it cannot be read."""
     image = cv2.imdecode(data, AS_STORED)
     if image is None or image.dtype == np.uint8:
         return None
-    scaled = _scaled(name, image, value_range)
+    scaled = _scaled(image, value_range)
     if scaled is None:
         return np.asarray(cv2.imdecode(data, cv2.IMREAD_COLOR), np.uint8)
     return _with_three_channels(scaled)
 
 
 def _scaled(
-    name: str,
     image: npt.NDArray[Any],
     value_range: Sequence[float] | None,
     is_void: npt.NDArray[np.bool_] | None = None,
 ) -> Image | None:
-    """Scales an image with more than 8 bits to `value_range`; returns None if that is the whole range of 16 bits."""
+    """Scales an image with more than 8 bits to the range that fits it; None if that is the whole range of 16 bits."""
     if value_range is None:
-        measured = common_range([values_of(image, is_void)])
-        return None if measured is None else between(image, *measured)
-    data = image if is_void is None else image[~is_void]
-    if not value_range and image.dtype == np.uint16:
-        _note_if_flat(image, bulk_range(thinned(data)), np.iinfo(np.uint16).max)
-        return None
-    lowest, highest = bulk_range(data)
-    if not value_range or highest - value_range[0] > FAR_BEYOND * (value_range[1] - value_range[0]):
-        raise UnreadableImageError(
-            f"{name} has another range of values than the other images ({image.dtype}, {lowest:g} to {highest:g}): "
-            "process it separately, or set black and white for all images with decode.value_range=[BLACK,WHITE] in a "
-            "new output"
-        )
-    black, white = value_range
-    _note_if_flat(image, (lowest, highest), white - black)
-    return in_range(image, black, white)
-
-
-def _note_if_flat(image: npt.NDArray[Any], bulk: tuple[float, float], span: float) -> None:
-    """Notes if a range of this span leaves hardly any grey levels to the bulk of an image's values and its objects."""
-
-    def is_flat(lowest: float, highest: float) -> bool:
-        return 0 < (highest - lowest) * 255 < MIN_GREY_LEVELS * span
-
-    if is_flat(*bulk) and is_flat(*with_objects(image, *bulk)):
-        NOTES.warning(FLAT_NOTE)
-
-
-def in_range(image: npt.NDArray[Any], black: float, white: float) -> Image:
-    """Scales an image to a range that was chosen for many, and notes if that clips one of its objects."""
-    if with_objects(image, black, white) != (black, white):
-        NOTES.warning(CLIPPING_NOTE)
-    return between(image, black, white)
+        chosen: Sequence[float] = common_range([values_of(image, is_void)]) or ()
+    elif is_given(value_range):
+        chosen = value_range
+    elif (
+        not value_range
+        and image.dtype == np.uint16
+        and not is_flat(*bulk_range(thinned(image)), *WHOLE_RANGE)
+    ):
+        return None  # most are such, and need no closer look
+    else:
+        chosen = range_for([levels_of(image, is_void)], value_range)
+    return between(image, *chosen) if chosen else None

@@ -1,12 +1,13 @@
 """Chooses black and white for images with more than 8 bits, and scales them to 8 bits."""
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import cv2
 import numpy as np
 import numpy.typing as npt
 
+from gwm_model.image_io.estimated_range import is_given
 from gwm_model.images import Image
 
 ENDS = (0.1, 99.9)
@@ -22,7 +23,7 @@ OBJECT_SIDE_PX = 5
 OBJECT_PERCENTILE = 99
 """The percentile of the objects' values that becomes white, if they are brighter than all else."""
 FAR_BEYOND = 8
-"""An image whose values span this many times the expected range is rejected, because it would come out white."""
+"""Values that span this many times a range would come out white in it."""
 FULL_RANGE = 2**14
 """A 16-bit image that reaches this value is taken to use its whole range, unlike 12-bit or 14-bit data."""
 NARROW_RANGE = 2**12
@@ -30,9 +31,59 @@ NARROW_RANGE = 2**12
 MIN_DIGITS = 4
 """Black and white are rounded to so many significant digits, or to more if they are close together."""
 MAX_ROUNDING_SHARE = 0.01
+WHOLE_RANGE = (0, 2**16 - 1)
+"""Black and white of 16-bit images in an output that has no range of its own."""
+MIN_GREY_LEVELS = 16
+"""A range is too wide for values that span fewer of the 256 grey levels, as 12 bits do in the range of 16."""
+DETAIL_SIDE_PX, SHADING_PX = 512, 31
+"""Detail is sought on a grid of at most this side. What varies over more than so many of its pixels is shading."""
+MIN_DETAIL = 4
+"""Detail stands out by so many times the usual difference of neighbouring pixels, which measures noise."""
 
 Values = tuple[str, float, float]
 """An image's dtype name, with its lowest and highest value apart from outliers."""
+
+
+class Levels(NamedTuple):
+    """What decides whether a range fits an image."""
+
+    values: Values
+    has_detail: bool
+    """Whether it shows more than noise and shading."""
+
+
+def levels_of(image: npt.NDArray[Any], is_void: npt.NDArray[np.bool_] | None = None) -> Levels:
+    """Measures an image without its void pixels [H, W], and without zeros, with which images are often padded."""
+    is_zero = ~np.atleast_3d(image).any(2)
+    values = values_of(image, is_zero if is_void is None else is_zero | is_void)
+    step = -(-max(image.shape[:2]) // DETAIL_SIDE_PX)
+    grey = np.nan_to_num(np.atleast_3d(image)[::step, ::step].astype(np.float32)).clip(*values[1:]).mean(2)
+    noise = np.median(np.abs(np.diff(grey.ravel(), append=0)))
+    detail = cv2.medianBlur(grey, OBJECT_SIDE_PX) - cv2.blur(grey, (SHADING_PX, SHADING_PX))
+    return Levels(values, bool(np.abs(detail).max() > MIN_DETAIL * noise))
+
+
+def range_for(found: Sequence[Levels], shared: Sequence[float]) -> Sequence[float]:
+    """Returns black and white for one input, of whose frames these were measured; empty for the range of 16 bits.
+
+    That is the range that it shares with others if a user has given that, or if it fits. Otherwise, it is its own.
+    Dim frames without detail fit, or the noise of an empty scene would fill the whole range.
+    """
+    if is_given(shared) or not found:
+        return shared
+    ends = shared or WHOLE_RANGE
+    filled = [each.values for each in found if each.values[1] < each.values[2]]  # unlike a dropped frame
+    is_clipped = any(exceeds(values, *ends) for values in filled)
+    is_dim = all(is_flat(lowest, highest, *ends) for _, lowest, highest in filled)
+    lacks_range = not shared and found[0].values[0] != "uint16"
+    if is_clipped or lacks_range or (is_dim and any(each.has_detail for each in found)):
+        return common_range(filled or [found[0].values]) or ()
+    return shared
+
+
+def is_flat(lowest: float, highest: float, black: float, white: float) -> bool:
+    """Whether a range leaves hardly any grey levels to the values between two ends."""
+    return (highest - lowest) * 255 < MIN_GREY_LEVELS * (white - black)
 
 
 def between(image: npt.NDArray[Any], black: float, white: float) -> Image:

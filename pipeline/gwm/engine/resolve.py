@@ -13,11 +13,12 @@ from gwm.engine.resources import network_stage, torch_device, with_devices
 from gwm.formats import layouts, ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.model import Model, check_precision, with_shared_weights
-from gwm.formats.record import DatasetRecord
+from gwm.formats.record import GIVEN_RANGE_KEY, DatasetRecord
 from gwm.inputs.kinds import Source
 from gwm.io import config_paths, storage
 from gwm.media.value_range import value_range
 from gwm.resume.moves import with_moved_files
+from gwm_model.image_io.estimated_range import is_given
 
 Config = TypeVar(
     "Config", PrepareConfig, TrainConfig, AdaptConfig, DistillConfig, SegmentConfig, EvaluateConfig
@@ -45,6 +46,8 @@ def resolve(
     ownership.check_output(config.output, layout or layouts.OF_JOBS.get(command, ownership.Layout()))
     config = with_original_decoding(config, sources, existing)
     values = {**result_values(config), **(contents or {})}
+    if not isinstance(config, TrainConfig) and is_given((existing or config.decode).value_range):
+        values[GIVEN_RANGE_KEY] = True
     if existing is not None:
         values = with_moved_files(values, existing)
     return Job(
@@ -74,7 +77,7 @@ def with_original_decoding(
             f"gwm: in images with more than 8 bits, {black:.10g} is black and {white:.10g} is white "
             "(decode.value_range)."
         )
-        decode = replace(decode, value_range=(black, white))
+        decode = replace(decode, value_range=found)
     return replace(config, decode=decode)
 
 

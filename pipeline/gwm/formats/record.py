@@ -14,6 +14,7 @@ from gwm.formats import ownership
 from gwm.formats.migrate import FORMAT_VERSION, migrated
 from gwm.io import storage
 from gwm_model.detector.objects import Category
+from gwm_model.image_io.estimated_range import EstimatedRange
 
 FILE = ownership.RECORD
 
@@ -27,6 +28,8 @@ MASK_METHOD = 9
 model and options change, so that a rerun can warn that its output mixes two methods."""
 OWN_NETWORK_KEY = "flow_network_sha256"
 """The key under which flow records the digest of a user's network."""
+GIVEN_RANGE_KEY = "value_range_is_given"
+"""The key that marks the recorded `decode.value_range` as a user's, and not as gwm's estimate."""
 IN_WORDS = {
     **dict.fromkeys(("images", "videos", "flow"), "from {0}, not from {1}"),
     "model_sha256": "with another model",
@@ -187,9 +190,14 @@ def parse_record(encoded: bytes, output: str) -> DatasetRecord:
         has_other_inputs=bool(found.get("shared", True)),
         has_roi="regions" in values,
         inputs=_absolute_inputs(str(values.get("images") or values.get("videos") or ""), root),
-        value_range=tuple(json.loads(values.get("decode.value_range", "[]"))),
+        value_range=_value_range(values),
         flow_gaps=tuple(map(int, json.loads(values.get("estimate_flow.gaps", "[]")))),
     )
+
+
+def _value_range(values: Mapping[str, Any]) -> tuple[float, ...]:
+    ends = tuple(json.loads(values.get("decode.value_range", "[]")))
+    return EstimatedRange(*ends) if ends and GIVEN_RANGE_KEY not in values else ends
 
 
 def _absolute_inputs(typed: str, root: str) -> str:

@@ -1,6 +1,7 @@
 """Reads image files within the sandbox's limits, and inspects them to tell video frames from still images."""
 
 import io
+import json
 import os
 from collections.abc import Sequence
 from contextlib import suppress
@@ -17,6 +18,7 @@ from gwm.inputs.sandbox import TIFF_AXES_VARIABLE, URL_TIMEOUT_VARIABLE, VALUES_
 from gwm.io import storage
 from gwm_model.flow.likeness import are_photographs
 from gwm_model.image_io.decoding import IN_COLOUR, MAX_PIXELS, UnreadableImageError, decode_file, swapped
+from gwm_model.image_io.estimated_range import EstimatedRange
 from gwm_model.image_io.originals import TURNED
 from gwm_model.images import Image
 
@@ -58,8 +60,12 @@ def decode_within_limits(name: str, encoded: bytes, flags: int, *, is_single: bo
 
 def value_range_here(is_single: bool = False) -> tuple[float, ...] | None:
     """Returns the sandbox's black and white levels for images over 8 bits; None to measure each image by itself."""
-    given = os.environ.get(VALUES_VARIABLE)
-    return None if given is None or (is_single and not given) else tuple(map(float, given.split()))
+    if VALUES_VARIABLE not in os.environ:
+        return None
+    ends, is_given = json.loads(os.environ[VALUES_VARIABLE])
+    if not ends:
+        return None if is_single else ()
+    return tuple(ends) if is_given else EstimatedRange(*ends)
 
 
 def tiff_axes_here() -> str | None:

@@ -37,6 +37,7 @@ from gwm.common.errors import UnitError
 from gwm.config import DecodeLimits
 from gwm.inputs.reach import TRUST_VARIABLE
 from gwm.io.retries import ANSWERED_VARIABLE, answered
+from gwm_model.image_io.estimated_range import is_given
 
 P = ParamSpec("P")
 S = TypeVar("S")
@@ -92,7 +93,7 @@ def sandboxed(limits: DecodeLimits, function: Callable[P, T], /, *args: P.args, 
     environment = {
         **os.environ,
         "OPENCV_IO_MAX_IMAGE_PIXELS": str(limits.max_pixels),
-        VALUES_VARIABLE: " ".join(map(str, limits.value_range)),
+        VALUES_VARIABLE: json.dumps([limits.value_range, is_given(limits.value_range)]),
         TIFF_AXES_VARIABLE: limits.tiff_axes or "",
         URL_TIMEOUT_VARIABLE: str(limits.url_timeout_s),
         TRUST_VARIABLE: json.dumps(limits.trust_lists),

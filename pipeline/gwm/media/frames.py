@@ -21,6 +21,7 @@ from gwm.media.ffmpeg.streams import Numbers
 from gwm.media.images import decode_images
 from gwm.media.video import FROM_START, Frames, SizesPx, changes_size, close_video, decode_frames, probe
 from gwm_model.image_io.tiff.layout import Frame
+from gwm_model.image_io.value_range import Levels
 from gwm_model.images import Image, decode_image, resize_image
 
 T = TypeVar("T")
@@ -47,6 +48,8 @@ class FrameList:
     """For a video file that is not `timed`, each frame's checksum, which verifies it after a seek."""
     tiff_frames: tuple[Frame, ...] = ()
     """For a TIFF stack, where the pages of each frame lie."""
+    levels: tuple[Levels, ...] = ()
+    """For a video file with more than 8 bits, the values of some of its frames."""
     timed: bool = False
     """For a video file, whether `pts` are the container's timestamps rather than frame indices."""
     version: str = ""
@@ -125,6 +128,7 @@ class FrameList:
             seek_bytes=frames.seek_bytes,
             checksums=frames.checksums,
             tiff_frames=frames.tiff_frames,
+            levels=frames.levels,
             timed=frames.timed,
             version=frames.version,
             sizes_px=sizes_px,
@@ -173,6 +177,7 @@ def all_frames(source: Source, index: VideoIndex) -> FrameList:
         seek_bytes=() if index.timed else of_keyframe(index.keyframe_bytes),
         checksums=tuple(index.checksums.tolist()),
         tiff_frames=tuple(index.tiff_frames),
+        levels=tuple(index.levels),
         timed=index.timed,
         version=index.version,
     )

@@ -1,23 +1,26 @@
 """Reads TIFF stacks as videos, one frame at a time and within the sandbox's limits."""
 
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from typing import BinaryIO
 
 import numpy as np
 
 from gwm.common.errors import UnitError
 from gwm.inputs.files import shown
-from gwm.inputs.image_files import max_pixels_here, tiff_axes_here, value_range_here
+from gwm.inputs.image_files import max_pixels_here, tiff_axes_here
 from gwm.inputs.sandbox import allow_more_time
 from gwm.media.ffmpeg.index import SLOWEST_BYTES_PER_S, VideoIndex, numbered
+from gwm.media.video_levels import frame_range, sampled_levels
 from gwm_model.image_io.decoding import UnreadableImageError, tiff_errors, tiff_original
 from gwm_model.image_io.tiff.layout import Frame, TiffLayout
 from gwm_model.image_io.tiff.pixels import TiffFrame
 from gwm_model.image_io.tiff.reader import TiffReader
-from gwm_model.images import Image
+from gwm_model.image_io.value_range import WHOLE_RANGE, Levels
+from gwm_model.images import Image, anchor_positions
 
 
 class Stack:
@@ -50,6 +53,9 @@ class Stack:
             index,
             keyframe_bytes=np.array([frame[0][0].directory for frame in layout.frames], np.int64),
             tiff_frames=layout.frames,
+            levels=()
+            if first.values.dtype == np.uint8
+            else sampled_levels(partial(self.sample, layout.frames)),
             declared_frames=len(layout.frames) + layout.is_cut_off,
             num_undecodable=layout.num_lost_pages,
             is_revised=not layout.is_page_by_page,
@@ -61,10 +67,18 @@ class Stack:
         with self._errors():
             return self._reader.read(frame)
 
-    def image(self, frame: Frame) -> Image:
-        """Decodes a frame to RGB [H, W, 3], exactly as it would be decoded as a still image."""
+    def sample(self, frames: Sequence[Frame], count: int) -> Iterator[TiffFrame]:
+        """Decodes so many evenly spread frames, without those that are damaged."""
+        for number in anchor_positions(len(frames), count):
+            with suppress(UnitError):
+                yield self.picture(frames[number])
+
+    def image(self, frame: Frame, levels: Sequence[Levels]) -> Image:
+        """Decodes a frame to RGB [H, W, 3] like a still image, but in the range that fits the index's `levels`."""
         with self._errors():
-            return tiff_original(self._name, self._reader.read(frame), value_range_here()).shown()
+            picture = self._reader.read(frame)
+            ends = () if picture.values.dtype == np.uint8 else frame_range(picture.values, levels)
+            return tiff_original(picture, tuple(ends) or WHOLE_RANGE).shown()
 
     def close(self) -> None:
         """Frees the cached parts of the file, and leaves the file open."""

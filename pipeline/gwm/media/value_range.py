@@ -9,10 +9,9 @@ from itertools import islice
 import cv2
 import numpy as np
 
-from gwm.common.console import printable, say_once
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
-from gwm.inputs.files import READ_AT_ONCE, open_input, shown
+from gwm.inputs.files import READ_AT_ONCE, open_input
 from gwm.inputs.image_files import image_bytes, max_pixels_here, tiff_axes_here
 from gwm.inputs.kinds import Source, is_web, member_at, suffix_of
 from gwm.inputs.sandbox import each_sandboxed, sandboxed
@@ -21,6 +20,7 @@ from gwm.inputs.sources import Spread, frame_urls, unpacked
 from gwm.inputs.tiff import is_tiff
 from gwm.io import storage
 from gwm.media.stacks import Stack
+from gwm.media.video_levels import FRAMES_MEASURED, FRAMES_SEARCHED
 from gwm_model.image_io.decoding import (
     AS_STORED,
     PNG_MARK,
@@ -28,21 +28,24 @@ from gwm_model.image_io.decoding import (
     UnreadableImageError,
     first_tiff_picture,
 )
+from gwm_model.image_io.estimated_range import EstimatedRange
 from gwm_model.image_io.tiff.pixels import TiffFrame
-from gwm_model.image_io.value_range import FAR_BEYOND, Values, common_range, exceeds, thinned, values_of
+from gwm_model.image_io.value_range import (
+    FAR_BEYOND,
+    WHOLE_RANGE,
+    Values,
+    common_range,
+    exceeds,
+    thinned,
+    values_of,
+)
 from gwm_model.images import anchor_positions
 
-FRAMES_MEASURED = 5
-"""The number of frames that are sampled to estimate the value range of a video with more than 8 bits."""
-FRAMES_SEARCHED = 32
-"""The number of a TIFF stack's frames that are searched for objects beyond the range of the measured ones."""
 DEEP_SUFFIXES = frozenset((".png", ".tif", ".tiff", ".pgm", ".ppm", ".jp2"))
 """The suffixes of image formats that may have more than 8 bits per channel."""
 IMAGES_MEASURED = 8
 IMAGES_SEARCHED = 32
 """The number of images that are searched for objects beyond the range of the measured ones."""
-WHOLE_RANGE = (0, 2**16 - 1)
-"""Black and white of 16-bit images in an output that has no range of its own."""
 MAX_DISTANCE = FAR_BEYOND / 2
 """The background of an input is unlike that of the others if their medians differ by so many times their range."""
 
@@ -51,7 +54,6 @@ MAX_DISTANCE = FAR_BEYOND / 2
 class Measured:
     """The values of the sampled frames of one input."""
 
-    url: str
     values: Sequence[Values]
     """The range of each frame."""
     median: float
@@ -62,7 +64,7 @@ class Measured:
         return self.values[0][0]
 
 
-def _measured(url: str, pictures: Iterable[TiffFrame]) -> Measured | None:
+def _measured(pictures: Iterable[TiffFrame]) -> Measured | None:
     """Measures an input's frames with more than 8 bits; returns None if none of them has data."""
     frames = []
     for picture in pictures:
@@ -72,11 +74,11 @@ def _measured(url: str, pictures: Iterable[TiffFrame]) -> Measured | None:
         data = thinned(image if picture.is_void is None else image[~picture.is_void])
         data = data[np.isfinite(data)]
         if data.size:
-            frames.append(Measured(url, [values_of(image, picture.is_void)], float(np.median(data))))
+            frames.append(Measured([values_of(image, picture.is_void)], float(np.median(data))))
     frames = _without_empty(frames)
     if not frames:
         return None
-    return Measured(url, _values_in(frames), float(np.median([frame.median for frame in frames])))
+    return Measured(_values_in(frames), float(np.median([frame.median for frame in frames])))
 
 
 def _without_empty(inputs: Sequence[Measured]) -> list[Measured]:
@@ -94,28 +96,23 @@ def _measured_video(url: str) -> Measured | None:
         if not is_tiff(file):
             with open_stream(url, file) as opened:
                 frames = sampled_values(*opened, FRAMES_MEASURED)
-                return _measured(url, (TiffFrame(values=frame) for frame in frames))
+                return _measured(TiffFrame(values=frame) for frame in frames)
         with closing(Stack(url, file)) as stack:
-            return _measured_stack(url, stack)
+            return _measured_stack(stack)
 
 
-def _measured_stack(url: str, stack: Stack) -> Measured | None:
+def _measured_stack(stack: Stack) -> Measured | None:
     frames = stack.layout().frames
-
-    def sample(num_frames: int) -> Measured | None:
-        numbers = anchor_positions(len(frames), num_frames)
-        return _measured(url, (stack.picture(frames[number]) for number in numbers))
-
-    found = sample(FRAMES_MEASURED)
+    found = _measured(stack.sample(frames, FRAMES_MEASURED))
     if found is None or len(frames) <= FRAMES_MEASURED or (ends := common_range(found.values)) is None:
         return found
-    searched = sample(FRAMES_SEARCHED) or found
+    searched = _measured(stack.sample(frames, FRAMES_SEARCHED)) or found
     return replace(found, values=[*found.values, *(each for each in searched.values if exceeds(each, *ends))])
 
 
 def _measured_images(urls: Sequence[str]) -> list[Measured]:
     """Measures each image that has more than 8 bits and can be read."""
-    found = (_measured(url, _stored_pictures(url)) for url in urls)
+    found = (_measured(_stored_pictures(url)) for url in urls)
     return [measured for measured in found if measured is not None]
 
 
@@ -170,20 +167,8 @@ def _span_of(inputs: Iterable[Measured]) -> float:
     return float(max(highest) - min(lowest))
 
 
-def value_range(sources: Iterable[Source], limits: DecodeLimits) -> tuple[float, float] | None:
-    """Estimates the black and white levels of inputs with more than 8 bits, from a sample of the first inputs."""
-    found, outliers = _sampled_values(sources, limits)
-    if outliers:
-        others = f" and {len(outliers) - 1} more" if outliers[1:] else ""
-        say_once(
-            f"gwm: black and white are chosen without {printable(shown(outliers[0]))}{others}, whose values are "
-            "unlike those of the other inputs; process such inputs separately."
-        )
-    return common_range(found)
-
-
-def _sampled_values(sources: Iterable[Source], limits: DecodeLimits) -> tuple[list[Values], list[str]]:
-    """Returns the ranges of a sample of the inputs, and the URLs of its outliers, which they do not fit."""
+def value_range(sources: Iterable[Source], limits: DecodeLimits) -> EstimatedRange | None:
+    """Estimates black and white of inputs with more than 8 bits, from a sample of the first, without outliers."""
     images = Spread[str](IMAGES_MEASURED)
     searched = Spread[str](IMAGES_SEARCHED)
     videos = Spread[str](IMAGES_MEASURED)
@@ -211,12 +196,5 @@ def _sampled_values(sources: Iterable[Source], limits: DecodeLimits) -> tuple[li
     if others and (ends := common_range(found)):
         with suppress(UnitError):
             found += sandboxed(brief, _values_of_objects, others, kept[0].dtype, *ends)
-    left_out = (measured for measured in inputs if measured not in kept)
-    return found, [measured.url for measured in left_out if not _fits(measured, common_range(found))]
-
-
-def _fits(measured: Measured, ends: tuple[float, float] | None) -> bool:
-    """Whether a range, or else that of 16 bits, neither clips an input nor leaves it few grey levels."""
-    black, white = ends or WHOLE_RANGE
-    is_clipped = any(exceeds(values, black, white) for values in measured.values)
-    return not is_clipped and _span_of([measured]) * FAR_BEYOND >= white - black
+    ends = common_range(found)
+    return None if ends is None else EstimatedRange(*ends)

@@ -27,6 +27,7 @@ from gwm.media.ffmpeg.pixels import upright
 from gwm.media.ffmpeg.streams import Reader, SeekPoint, errors_of, open_stream
 from gwm.media.stacks import Stack
 from gwm_model.image_io.tiff.layout import Frame
+from gwm_model.image_io.value_range import Levels
 
 Frames = npt.NDArray[np.uint8]
 """Upright RGB frames, uint8 [T, 3, H, W]."""
@@ -130,6 +131,7 @@ def decode_frames(
     seek_bytes: Sequence[int] = (),
     checksums: Sequence[int] = (),
     tiff_frames: Sequence[Frame] = (),
+    levels: Sequence[Levels] = (),
     timed: bool,
     version: str = "",
     sizes_px: SizesPx,
@@ -140,9 +142,9 @@ def decode_frames(
 ) -> list[Frames]:
     """Decodes the frames at the ascending timestamps `pts` once, and returns them upright at each of `sizes_px`.
 
-    The `seek_*` arguments and `checksums` give each frame's `SeekPoint`, and `tiff_frames` its pages in a TIFF stack. A
-    fourth channel is alpha. Raises UnitError if the file's `version` has changed, or if a frame cannot be decoded,
-    unless `skip_broken` omits it.
+    The `seek_*` arguments and `checksums` give each frame's `SeekPoint`, and `tiff_frames` its pages in a TIFF stack.
+    `levels` are those of the index. A fourth channel is alpha. Raises UnitError if the file's `version` has changed, or
+    if a frame cannot be decoded, unless `skip_broken` omits it.
 
     With `keep_open`, the next call continues where this one ended, until `close_video`. So a long video that is read in
     clips is decoded once, even if these overlap by a few frames.
@@ -158,6 +160,7 @@ def decode_frames(
         cleanup.callback(close_video)
         video = _open_video(url, version, timed, num_threads, pts, sizes_px)
         video.tiff_frames = dict(zip(pts, tiff_frames, strict=False))
+        video.levels = levels
         missing = [i for i in range(len(pts)) if not video.read(places[i], frames[i], following[i])]
         if keep_open:
             video.hold(pts, frames, missing)
@@ -184,6 +187,8 @@ class _Video:
         self._held: dict[int, Sizes] = {}
         self.tiff_frames: dict[int, Frame] = {}
         """For a TIFF stack, the pages of the frames that are read next, by their numbers."""
+        self.levels: Sequence[Levels] = ()
+        """As in the video's index."""
         with ExitStack() as opened:
             file = opened.enter_context(_open_file(url, version))
             self._reader: Reader | Stack
@@ -211,7 +216,7 @@ class _Video:
             return True
         self._passed, url = place.pts, self.file[0]
         if isinstance(self._reader, Stack):
-            image = self._reader.image(self.tiff_frames[place.pts])
+            image = self._reader.image(self.tiff_frames[place.pts], self.levels)
             decoded: VideoFrame | None = VideoFrame.from_ndarray(image)
         else:
             decoded = self._reader.find(place, next_seek_pts)
@@ -221,7 +226,7 @@ class _Video:
             return False
         for size, reformatter in zip(frame, self._reformatters, strict=True):
             channels, height_px, width_px = size.shape
-            size[:] = upright(decoded, channels, height_px, width_px, value_range_here() or (), reformatter)
+            size[:] = upright(decoded, channels, height_px, width_px, self.levels, reformatter)
         return True
 
     def close(self) -> None:

@@ -2,7 +2,6 @@
 
 import io
 import itertools
-import logging
 import random
 
 import cv2
@@ -12,6 +11,7 @@ import pytest
 import tifffile
 
 from gwm_model.image_io.decoding import MAX_PIXELS, UnreadableImageError, decode_file, decode_original
+from gwm_model.image_io.estimated_range import EstimatedRange
 from gwm_model.image_io.tiff.reader import TiffReader
 from tests.helpers.tiff_files import frames_of, noise, seen, written
 
@@ -225,7 +225,4 @@ def test_a_sparse_object_keeps_its_detail(
     levels = seen(file)[50:59, 50:59, 0].mean(0)
     assert np.abs((levels if contrast > 0 else 255 - levels) - stripes * 255 / 200).max() < 6
     assert not caplog.record_tuples
-    seen(file, (background - 20, background + 20))
-    assert [(level, "clipped" in text) for _, level, text in caplog.record_tuples] == [
-        (logging.WARNING, True)
-    ] * 2
+    assert np.array_equal(seen(file, EstimatedRange(background - 20, background + 20)), seen(file))

@@ -12,6 +12,7 @@ import pytest
 import tifffile
 
 from gwm_model.image_io.decoding import MAX_PIXELS, UnreadableImageError, decode_file, decode_original
+from gwm_model.image_io.estimated_range import EstimatedRange
 from gwm_model.image_io.tiff.reader import TiffReader
 from tests.helpers.tiff_files import frames_of, noise, seen, written
 
@@ -102,14 +103,10 @@ def test_one_bad_pixel_does_not_spoil_a_small_image_with_a_border(dtype: str, ba
     assert_close(seen(written(values, extratags=no_data_tag("1")))[1:-1, :, 0], picture[1:-1])
 
 
-@pytest.mark.parametrize("value_range", [(), (0, 60000)])
-def test_an_image_that_a_shared_range_leaves_dark_is_mentioned(
-    value_range: tuple[int, ...], caplog: pytest.LogCaptureFixture
-) -> None:
-    decode_file("a.tif", written(PICTURE * np.uint16(200)), value_range=value_range)
-    assert not caplog.text
-    decode_file("a.tif", written(PICTURE * np.uint16(8)), value_range=value_range)
-    assert "little contrast" in caplog.text
+@pytest.mark.parametrize("value_range", [(), EstimatedRange(0, 60000)])
+def test_an_image_that_a_shared_range_would_leave_dark_gets_its_own(value_range: tuple[float, ...]) -> None:
+    file = written((100 + 1500 * DISC + PICTURE // 8).astype(np.uint16))
+    assert np.array_equal(decode_file("a.tif", file, value_range=value_range), decode_file("a.tif", file))
 
 
 def test_a_dark_ground_and_a_bright_object_are_data() -> None:

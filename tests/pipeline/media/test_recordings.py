@@ -138,7 +138,7 @@ def test_a_damaged_frame_costs_only_its_own_mask(videos, segment_stages):
 def test_a_change_of_size_is_said(videos, segment_stages):
     (videos / "a.h264").write_bytes(encoded(".h264", range(8)) + encoded(".h264", range(8), size_px=(48, 96)))
     chunks = segment_stages.pass_on(segment_stages.config(), LoadChunk)
-    assert "a.h264 changes its size" in chunks[-1].notes[0]
+    assert "a.h264 changes its size" in chunks[-1].work_unit.notes[0]
 
 
 def test_a_film_leaves_out_a_jump_of_the_clock(videos, tmp_path):

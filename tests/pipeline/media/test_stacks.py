@@ -103,24 +103,23 @@ def test_an_object_in_one_of_many_images_is_within_their_range(videos, name):
 
 
 @pytest.mark.parametrize(
-    ("odd", "is_named"),
+    "odd",
     [
-        (np.full((32, 64), np.nan, "f4"), False),
-        (np.full((32, 64), -9999, "f4"), False),
-        (np.zeros((32, 64), "f4"), False),
-        (np.resize(np.linspace(0, 1e6, 99, dtype="f4"), (32, 64)), True),
-        (np.resize(np.arange(99, dtype="u2"), (32, 64)), True),
+        np.full((32, 64), np.nan, "f4"),
+        np.full((32, 64), -9999, "f4"),
+        np.zeros((32, 64), "f4"),
+        np.resize(np.linspace(0, 1e6, 99, dtype="f4"), (32, 64)),
+        np.resize(np.arange(99, dtype="u2"), (32, 64)),
     ],
     ids=["nan", "fill", "zeros", "other range", "other type"],
 )
-def test_one_file_does_not_spoil_the_range_of_the_others(videos, odd, is_named, capsys):
+def test_one_file_does_not_spoil_the_range_of_the_others(videos, odd):
     usual = np.resize(np.arange(280, 301, dtype="f4"), (32, 64))
     tifffile.imwrite(videos / "north.tif", usual)
     usual[:20] = np.finfo("f4").min
     tifffile.imwrite(videos / "south.tif", usual)
     tifffile.imwrite(videos / "odd.tif", odd)
     assert value_range(find_images(str(videos)), LIMITS) == (280, 300)
-    assert ("odd.tif" in capsys.readouterr().err) == is_named
 
 
 def test_many_narrow_pages_are_listed_as_one_image(videos):

@@ -6,9 +6,10 @@ stamps are missing or out of order, frames are counted from the keyframe before 
 """
 
 import os
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from fractions import Fraction
+from functools import partial
 from itertools import islice
 from typing import BinaryIO, NamedTuple, cast
 
@@ -36,7 +37,10 @@ from gwm.media.ffmpeg.clock import (
 from gwm.media.ffmpeg.mp4 import Tables
 from gwm.media.ffmpeg.pixels import is_deep, quarter_turns
 from gwm.media.ffmpeg.streams import Listed, Numbers, open_stream
+from gwm.media.video_levels import sampled_levels
 from gwm_model.image_io.tiff.layout import Frame
+from gwm_model.image_io.tiff.pixels import TiffFrame
+from gwm_model.image_io.value_range import Levels
 
 UNTIMED_CONTAINERS = frozenset({"avi"})
 UNTIMED_CODECS = frozenset({("asf", "h264"), ("asf", "hevc")})
@@ -80,7 +84,7 @@ class VideoIndex:
     pts: npt.NDArray[np.int64]
     """Presentation time stamps in ticks of the stream, or 0, 1, 2, ... where `timed` is false."""
     pts_s: npt.NDArray[np.float64]
-    """Presentation times, seconds; in a folder of frames, which has no times, their numbers."""
+    """Presentation times, seconds; for frames without times, as in a folder, their numbers."""
     keyframe_pts: npt.NDArray[np.int64]
     """Time stamps at which decoding can start, ascending."""
     keyframe_dts: npt.NDArray[np.int64]
@@ -101,6 +105,8 @@ class VideoIndex:
     """Each frame's checksum, if the video was indexed by decoding it; otherwise empty."""
     tiff_frames: Sequence[Frame] = ()
     """For a TIFF stack, where the pages of each frame lie."""
+    levels: Sequence[Levels] = ()
+    """For a video with more than 8 bits, the values of some of its frames."""
     notes: Sequence[str] = ()
     """Messages for the user about how the frames were found."""
     num_undecodable: int = 0
@@ -109,7 +115,7 @@ class VideoIndex:
     is_revised: bool = False
     """Whether the frames are numbered otherwise than the first stream's packets. It is part of the shards' names."""
     start_s: float | None = None
-    """The time stamp at which a player shows 0:00; None in a folder of frames."""
+    """The time stamp at which a player shows 0:00; None for frames without times."""
     stated: Stated = UNSTATED
     stamps: Stamps = "all"
     last_duration_s: float = 0.0
@@ -119,12 +125,12 @@ class VideoIndex:
 
     @property
     def times_s(self) -> npt.NDArray[np.float64]:
-        """The time that a player shows at each frame; a folder of frames plays at FPS."""
+        """The time that a player shows at each frame; frames without times play at FPS."""
         return self.pts_s / FPS if self.start_s is None else self.pts_s - self.start_s
 
     @property
     def stamps_s(self) -> npt.NDArray[np.float64]:
-        """Each frame's time stamp; in a folder of frames, which has none, the time at which it plays."""
+        """Each frame's time stamp; for frames without one, the time at which they play."""
         return self.times_s if self.start_s is None else self.pts_s
 
     def at_rate(self, frame_rate: float | None) -> "VideoIndex":
@@ -227,8 +233,14 @@ def probe_file(url: str, name: str, file: BinaryIO, *, has_value_range: bool) ->
         is_revised=index.is_revised or is_other_stream or is_rescaled,
         start_s=_zero_s(index.pts_s, start_s),
         stated=stated,
+        levels=sampled_levels(partial(_deep_frames, url, file)) if is_deep(first.format) else (),
         stamps="none" if kind in RAW_STREAMS else index.stamps,
     )
+
+
+def _deep_frames(url: str, file: BinaryIO, count: int) -> Iterator[TiffFrame]:
+    with open_stream(url, file) as opened:
+        yield from (TiffFrame(values=values) for values in streams.sampled_values(*opened, count))
 
 
 def _has_pts(stream: VideoStream) -> bool:

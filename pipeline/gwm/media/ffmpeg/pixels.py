@@ -15,10 +15,9 @@ from av.video.plane import VideoPlane
 from av.video.reformatter import ColorRange, Colorspace, Interpolation, VideoReformatter
 from av.video.stream import VideoStream
 
-from gwm.common.errors import UnitError
-from gwm_model.image_io.decoding import in_range
+from gwm.media.video_levels import frame_range
 from gwm_model.image_io.originals import Original
-from gwm_model.image_io.value_range import FAR_BEYOND
+from gwm_model.image_io.value_range import Levels, between
 
 HD_LINES = 720
 """Frames whose colour matrix is unspecified or unknown are read as BT.709 from this height on, and as SD below it."""
@@ -104,16 +103,12 @@ def deep_values(frame: VideoFrame) -> npt.NDArray[Any]:
     return np.asarray(wide.to_ndarray(), np.uint16) >> max(0, 16 - parts[0].bits)
 
 
-def _in_8_bits(frame: VideoFrame, black: float, white: float) -> VideoFrame:
+def _in_8_bits(frame: VideoFrame, levels: Sequence[Levels]) -> VideoFrame:
+    """Scales an `is_deep` frame to its value range, unless that is the whole range, which FFmpeg's scaler reads."""
     values = deep_values(frame)
-    if values.min() - black > FAR_BEYOND * max(white - black, 1):
-        raise UnitError(
-            f"it has another range of values than the other inputs ({values.min():g} to {values.max():g}): process it "
-            "separately, or set black and white for all inputs with decode.value_range=[BLACK,WHITE] in a new output"
-        )
-    return VideoFrame.from_ndarray(
-        np.dstack([in_range(values, black, white)] * (1 if values.ndim == 3 else 3))
-    )
+    if not (ends := frame_range(values, levels)):
+        return frame
+    return VideoFrame.from_ndarray(np.dstack([between(values, *ends)] * (1 if values.ndim == 3 else 3)))
 
 
 def upright(
@@ -121,21 +116,21 @@ def upright(
     channels: int,
     height_px: int,
     width_px: int,
-    value_range: Sequence[float] = (),
+    levels: Sequence[Levels] = (),
     reformatter: VideoReformatter | None = None,
 ) -> npt.NDArray[np.uint8]:
     """Converts a frame to an upright array [channels, H, W]: RGB on a plain background, or RGBA.
 
-    It is deinterlaced and resized before colour conversion, then rotated by the file's display matrix. `value_range`
-    gives the black and white levels of an `is_deep` frame. Reusing a `reformatter` saves a quarter of the time.
+    It is deinterlaced and resized before colour conversion, then rotated by the file's display matrix. `levels` are
+    those of an `is_deep` frame's video. Reusing a `reformatter` across frames saves a quarter of the time.
     """
     has_alpha = any(component.is_alpha for component in frame.format.components)
     turns = quarter_turns(frame)
     if frame.interlaced_frame and frame.height % 2 == 0:
         frame = _first_field(frame)
-    if value_range and is_deep(frame.format):
-        frame = _in_8_bits(frame, *value_range)
-    elif frame.colorspace == YCGCO_MATRIX and frame.format.name.startswith("yuv") and not has_alpha:
+    if is_deep(frame.format):
+        frame = _in_8_bits(frame, levels)
+    if frame.colorspace == YCGCO_MATRIX and frame.format.name.startswith("yuv") and not has_alpha:
         frame = _from_ycgco(frame)
     height, width = (width_px, height_px) if turns % 2 else (height_px, width_px)
     shrinks = height < frame.height and width < frame.width

@@ -109,7 +109,7 @@ def test_every_step_of_learning_decodes_with_the_users_options(
     monkeypatch.setattr(sandbox, "_running_child", running_child)
     monkeypatch.setattr(sandbox, "_answer", answering)
     adapt(learning(decode=limits, examples="examples"))
-    assert seen == {step: {(2**30 + 1, "0 4095", "7.0")} for step in ("plan", *names)}
+    assert seen == {step: {(2**30 + 1, "[[0, 4095], true]", "7.0")} for step in ("plan", *names)}
     assert 123 <= min(timeouts_s) <= max(timeouts_s) < 124  # large files get a little more
 
 
