@@ -3,7 +3,7 @@
 import math
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
 from typing import Any, Literal, TypeVar, get_args
 
@@ -27,6 +27,9 @@ FlowNetwork = Literal["raft_large", "raft_small", NewerEstimator]
 ESTIMATORS: tuple[str, ...] = (*get_args(FlowNetwork), "dis")
 IMPORT_PATH = re.compile(r"\w+(\.\w+)*:\w+(\.\w+)*")
 """The form of `package.module:name`."""
+
+STATE = {"is_state": True}
+"""The metadata of a config's field that gwm sets itself. It is stored with a result, but is no option."""
 
 MIN_CONFIDENCE = 0.3
 """The default lowest confidence of an object. On new scenes, it balances missed and false objects."""
@@ -130,7 +133,7 @@ class SegmenterConfig:
 
     `auto` is `residual`, unless the backbone is not the default one or an option asks for MaskFormer.
     """
-    photo_layer: bool = False
+    photo_layer: bool = field(default=False, metadata=STATE)
     """A linear probe beside the head: it finds the object in still images, and the head in frames of videos."""
     num_masks: int = 2
     """K, the number of regions."""
@@ -230,12 +233,6 @@ class ObjectiveConfig:
     width_px: int | None = None
     flow_resize: Literal["smooth", "nearest", "centre"] = "smooth"
     """How flow is resized for the loss: antialiased, each cell's first pixel (paper's code), or its central one."""
-    max_frame_loss: float | None = None
-    """The value at which a frame's motion loss levels off (paper: none).
-
-    Frames whose flow no regions explain, as on water or with much parallax, then hardly train the network. A low limit
-    needs a `motion_weight` such as 1e9, so prefer `frame_loss_scale`.
-    """
     frame_loss_scale: float | None = None
     """With this scale s, a frame's motion loss L counts as L / (L + s), which lies between 0 and 1 (paper: none).
 
@@ -245,10 +242,11 @@ class ObjectiveConfig:
     def __post_init__(self) -> None:
         require(self.residual != "log" or self.kind == "expected", "residual=log needs kind=expected")
         require(self.flow_clip_px > 0, f"flow_clip_px must be positive, not {self.flow_clip_px}")
-        limits = {"max_frame_loss": self.max_frame_loss, "frame_loss_scale": self.frame_loss_scale}
-        for name, limit in limits.items():
-            require(limit is None or 0 < limit < math.inf, f"{name} must be positive and finite, not {limit}")
-        require(None in limits.values(), "give either max_frame_loss or frame_loss_scale, not both")
+        scale = self.frame_loss_scale
+        require(
+            scale is None or 0 < scale < math.inf,
+            f"frame_loss_scale must be positive and finite, not {scale}",
+        )
         at_least(0, motion_weight=self.motion_weight)
         at_least(0, appearance_weight=self.appearance_weight, self_training_weight=self.self_training_weight)
         at_least(1, height_px=self.height_px, width_px=self.width_px)

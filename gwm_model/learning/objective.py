@@ -180,8 +180,6 @@ def training_loss(
     if config.frame_loss_scale is not None:
         losses = frame_losses(masks, flow, config)
         loss = (losses / (losses + config.frame_loss_scale)).mean()
-    elif config.max_frame_loss is not None:
-        loss = saturated(frame_losses(masks, flow, config), config.max_frame_loss).mean()
     else:
         loss = motion_loss(masks, flow, motion=config.motion, objective=config.kind, residual=config.residual)
     return config.motion_weight * loss
@@ -200,12 +198,3 @@ def frame_losses(
         basis = motion_basis(config.motion, *flow.shape[2:], flow.device, masks.dtype)
         residuals = _robust_residuals(masks, flow.to(masks.dtype).flatten(2), basis, config.residual)
         return (masks * residuals).sum((1, 2)) / flow[0].numel()
-
-
-def saturated(losses: Float[Tensor, " B"], limit: float) -> Float[Tensor, " B"]:
-    """Returns losses that level off smoothly at `limit`, as in Welsch's robust loss.
-
-    Their gradients vanish there, so with a low limit training stalls unless `motion_weight` is huge.
-    """
-    # The gradient of expm1 would round to zero in float32 from about 17 times the limit.
-    return limit * (1 - torch.exp(-losses / limit))

@@ -4,7 +4,7 @@ Sections come first, then the commands. Where stages run (`placement`) is in `co
 """
 
 import re
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from datetime import datetime, tzinfo
 from typing import Literal
 from zoneinfo import ZoneInfo
@@ -20,6 +20,7 @@ from gwm.common.placement import (
 from gwm_model.config import (
     MAX_TILES,
     MIN_CONFIDENCE,
+    STATE,
     FlowEstimatorConfig,
     InferencePrecision,
     MergeConfig,
@@ -181,7 +182,7 @@ class DecodeConfig(FrameSelection):
     """Frames in one clip, the unit of work. It bounds memory, and the work that is lost if a worker is killed."""
     max_clips: int | None = None
     """The most clips taken from one video, spread evenly over it; by default, all of them."""
-    spread_frames: int | None = None
+    spread_frames: int | None = field(default=None, metadata=STATE)
     """Take single frames from all over each video, first this many, instead of consecutive ones. max_frames sets it
     for a new output, unless clip_frames or max_clips asks for consecutive frames."""
 
@@ -354,10 +355,6 @@ class PrepareConfig:
         _check_part(self.part)
         _check_scores(max_failed_share=self.max_failed_share)
         at_least(1, max_frames=self.max_frames)
-        is_sampled = self.decode.spread_frames is not None
-        require(
-            not (is_sampled and self.estimate_flow.files), "estimate_flow.files excludes decode.spread_frames"
-        )
         every = self.decode.stride == 1 and self.decode.fps is None
         require(
             every or self.estimate_flow.files is None,

@@ -127,7 +127,7 @@ def batch_for(segmenter: Segmenter, progress: float) -> TrainBatch:
     [
         ("default", ObjectiveConfig()),
         ("maskformer", ObjectiveConfig()),
-        ("maskformer", ObjectiveConfig(residual="log", max_frame_loss=0.1)),
+        ("maskformer", ObjectiveConfig(residual="log", frame_loss_scale=0.1)),
         ("unet", ObjectiveConfig()),
     ],
 )

@@ -92,7 +92,7 @@ def words(tour: Tour) -> dict[str, list[str]]:
     return {
         "prepare": [
             *(tour.at("videos/"), tour.at("flow"), f"max_frames={NUM_CLIPS * CLIP_FRAMES}"),
-            *(f"decode.clip_frames={CLIP_FRAMES}", f"decode.spread_frames={CLIP_FRAMES}"),
+            f"decode.clip_frames={CLIP_FRAMES}",
             *(
                 "estimate_flow.estimator=dis",
                 f"estimate_flow.weights={WEIGHTS}",

@@ -20,6 +20,7 @@ from pycocotools import mask as coco
 from gwm.cli.main import main
 from gwm.common.console import say_once
 from gwm.common.errors import DONE, PARTIAL
+from gwm.extras.adapt.plan import objective_of
 from gwm.formats.flow_reader import FrameReader, open_flow_dataset
 from gwm.formats.names import sequence_name
 from gwm.formats.record import read_record
@@ -159,6 +160,14 @@ def assert_similar(old: np.ndarray, new: np.ndarray) -> None:
     assert (
         old != new
     ).sum() <= 0.1 * old.sum()  # CPUs differ in their last digits, and versions in their resizing
+
+
+def test_a_model_with_a_highest_frame_loss_is_trained_on_with_todays_objective(tmp_path: Path) -> None:
+    record = json.loads((RELEASED / "fb2ae98/model/dataset.json").read_text())
+    record["config"] |= {"objective.max_frame_loss": 0.01, "objective.motion_weight": 1e9}
+    (tmp_path / "dataset.json").write_text(json.dumps(record))
+    objective = objective_of(str(tmp_path))
+    assert (objective.frame_loss_scale, objective.motion_weight) == (0.01, 1)
 
 
 def test_the_table_has_every_stored_output() -> None:

@@ -154,7 +154,7 @@ def _start(client: JobSubmissionClient, command: str, config: Any, variables: di
     ]
     if earlier and not (last := client.get_job_info(earlier[-1])).status.is_terminal():
         asked = _more_work(config)
-        running = (last.metadata or {}).get("more_work", asked)  # jobs of older versions do not say
+        running = (last.metadata or {}).get("more_work", "")
         if lacking := sorted({*asked.split()} - {*running.split()}):
             raise GwmError(
                 f"{earlier[-1]} writes this output without {lacking[0]}=true: submit again when it has ended, or "

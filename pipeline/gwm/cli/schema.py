@@ -3,6 +3,7 @@
 import json
 import os
 from collections.abc import Iterator
+from dataclasses import fields, is_dataclass
 from glob import escape, glob
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,7 @@ from gwm import config
 from gwm.common import placement
 from gwm.common.config_files import EXTENDS
 from gwm.common.errors import GwmError
-from gwm.common.load_config import type_adapter
+from gwm.common.load_config import option_names, type_adapter
 
 CONFIGS: dict[str, Any] = {
     "prepare": config.PrepareConfig,
@@ -63,6 +64,12 @@ def config_schema(command: str) -> Schema:
         for base in classes.get(name, object).__mro__[1:-1]:
             for key, inherited in type_adapter(base).json_schema()["properties"].items():
                 section["properties"][key] = inherited | section["properties"][key]
+    for field in fields(config_class(command)):
+        if is_dataclass(field.default):  # a section, which may have state that is no option
+            described = schema["properties"][field.name]
+            properties = schema["$defs"][described["$ref"].rpartition("/")[2]]["properties"]
+            for name in properties.keys() - option_names(field.default):
+                del properties[name], described["default"][name]
     if command not in SERVERS:  # they read no file
         schema["properties"][EXTENDS] = {
             "type": "string",

@@ -75,7 +75,6 @@ NEUTRAL: Mapping[str, Scalar] = {
     "int8_features": False,
     "use_teacher": True,
     "keep_empty": False,
-    "objective.max_frame_loss": None,
     "objective.frame_loss_scale": None,
     "segmenter.reduced_channels": None,
     "merge.drop_full_masks": True,

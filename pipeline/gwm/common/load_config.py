@@ -19,6 +19,7 @@ from gwm.common.config_files import NULLS, read_config_files
 from gwm.common.console import printable, without_secrets
 from gwm.common.errors import GwmError
 from gwm.common.list_syntax import join_list, split_list
+from gwm_model.config import STATE
 
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
@@ -53,8 +54,21 @@ def config_yaml(cls: type[Any], path: str | None, words: Sequence[str]) -> str:
 
 def as_yaml(config: Any, *, allow_unicode: bool = False) -> str:
     """Returns a whole config as YAML that `load_config` can read. No line is folded, which could split a password."""
-    values = dataclasses.asdict(config)
+    values = _options_of(config)
     return str(yaml.safe_dump(values, sort_keys=False, allow_unicode=allow_unicode, width=math.inf))
+
+
+def option_names(section: Any) -> list[str]:
+    """Returns the names of a config's or a section's fields, without the state that gwm sets itself."""
+    return [field.name for field in dataclasses.fields(section) if field.metadata != STATE]
+
+
+def _options_of(config: Any) -> dict[str, Any]:
+    """Returns the values of a config's options, with a dict for each section."""
+    values = {name: getattr(config, name) for name in option_names(config)}
+    return {
+        name: _options_of(each) if dataclasses.is_dataclass(each) else each for name, each in values.items()
+    }
 
 
 @cache
@@ -92,7 +106,7 @@ def merged_values(
     A required option that is still missing has the value TO_BE_GIVEN.
     """
     needed = {field.name for field in dataclasses.fields(cls) if field.default is dataclasses.MISSING}
-    values = dataclasses.asdict(cls(**dict.fromkeys(needed, TO_BE_GIVEN)))
+    values = _options_of(cls(**dict.fromkeys(needed, TO_BE_GIVEN)))
     layers = read_config_files(path)
     names = dict.fromkeys(name.partition(".")[0] for layer in layers for name in layer)
     unknown = [printable(name) for name in names if name not in values]

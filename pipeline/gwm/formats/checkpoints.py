@@ -10,7 +10,7 @@ import hashlib
 import json
 import re
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 
 import torch
 from safetensors import SafetensorError
@@ -115,8 +115,12 @@ def segmenter_of(output: str, checkpoint: Checkpoint) -> Segmenter:
             f"copy that model's {CONFIG_FILE} and {WEIGHTS_FILE} to {initial}."
         )
     else:
-        words = [f"{key}={value}" for key, value in record.section("segmenter").items() if value is not None]
-        segmenter = fresh_segmenter(load_config(SegmenterConfig, None, words))
+        values = record.section("segmenter")
+        has_photo_layer = bool(values.pop("photo_layer", False))
+        words = [f"{key}={value}" for key, value in values.items() if value is not None]
+        segmenter = fresh_segmenter(
+            replace(load_config(SegmenterConfig, None, words), photo_layer=has_photo_layer)
+        )
     stored = load(checkpoint.content)
     weights = {name.removeprefix("weights."): stored[name] for name in stored if name.startswith("weights.")}
     if checkpoint.has_probe and segmenter.residual_head is not None:

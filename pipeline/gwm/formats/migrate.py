@@ -72,12 +72,21 @@ def migrated(record: dict[str, Any], output: str) -> dict[str, Any]:
     if record.get("schema_version") not in VERSIONS_WITH_FLAGS:
         return record
     today = {key: record[key] for key in KEYS if key in record}
+    today["config"] = _with_todays_objective(record["config"])
     if record["kind"] == "masks":
         today.setdefault("method", 1)
     if _goes_on(record, output):
         return today | {"schema_version": FORMAT_VERSION}
     if not record.get("layouts"):  # a list named whole videos
-        today["config"] = record["config"] | {"decode.clip_column": "none"}
+        today["config"] |= {"decode.clip_column": "none"}
+    return today
+
+
+def _with_todays_objective(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns recorded options with `frame_loss_scale` for `max_frame_loss`, which needed a huge `motion_weight`."""
+    today = {**config}
+    if limit := today.pop("objective.max_frame_loss", None):
+        today |= {"objective.frame_loss_scale": limit, "objective.motion_weight": 1.0}
     return today
 
 

@@ -6,7 +6,7 @@ from torch.nn import functional as F
 
 from gwm_model.config import ObjectiveConfig
 from gwm_model.flow.motion import pixel_grid
-from gwm_model.learning.objective import motion_loss, normalize_flow, saturated, training_loss
+from gwm_model.learning.objective import motion_loss, normalize_flow, training_loss
 from gwm_model.networks.appearance import appearance_cut
 
 OBJECTIVES = ["expected", "composite"]
@@ -160,35 +160,28 @@ def gradient_norms(masks: torch.Tensor, flow: torch.Tensor, config: ObjectiveCon
     return masks.grad.flatten(1).norm(dim=1)
 
 
-def test_a_frame_that_no_regions_explain_hardly_trains_beyond_the_highest_frame_loss() -> None:
+def test_a_frame_that_no_regions_explain_hardly_trains_with_a_frame_loss_scale() -> None:
     square = F.pad(torch.ones(8, 8), (16, 16, 8, 8))
     masks = torch.stack([1 - square, square]).expand(2, -1, -1, -1)
     waves = torch.randn(2, 24, 40, generator=torch.Generator().manual_seed(0))
     flow = 5 * torch.stack([square.expand(2, -1, -1), waves])
     plain = gradient_norms(masks, flow, ObjectiveConfig())
-    of_square, of_waves = gradient_norms(masks, flow, ObjectiveConfig(max_frame_loss=0.1)) / plain
-    assert of_square == pytest.approx(1, abs=0.01)
-    assert of_waves < 0.01
+    of_square, of_waves = gradient_norms(masks, flow, ObjectiveConfig(frame_loss_scale=0.01)) / plain
+    assert of_square == pytest.approx(1 / 0.01, rel=0.05)
+    assert of_waves < 0.01 * of_square
 
 
-def test_losses_far_above_the_limit_keep_their_gradients_in_float32() -> None:
-    """All frames of an untrained network are there, and a clipped gradient needs only their ratio."""
-    losses = torch.tensor([0.2, 0.3], requires_grad=True)
-    saturated(losses, limit=0.01).sum().backward()
-    assert losses.grad.log().tolist() == pytest.approx([-20, -30], rel=1e-4)
-
-
-def test_the_saturated_loss_does_not_depend_on_how_workers_divide_a_batch() -> None:
+def test_the_scaled_loss_does_not_depend_on_how_workers_divide_a_batch() -> None:
     masks, flow = random_case(batch=4)
-    config = ObjectiveConfig(max_frame_loss=0.5)
+    config = ObjectiveConfig(frame_loss_scale=0.5)
     halves = [training_loss(*half, config) for half in zip(masks.chunk(2), flow.chunk(2), strict=True)]
     torch.testing.assert_close(training_loss(masks, flow, config), sum(halves) / 2)
 
 
 @pytest.mark.parametrize("limit", [0.0, -1.0, float("inf"), float("nan")])
-def test_the_highest_frame_loss_is_positive_and_finite(limit: float) -> None:
-    with pytest.raises(ValueError, match="max_frame_loss"):
-        ObjectiveConfig(max_frame_loss=limit)
+def test_the_frame_loss_scale_is_positive_and_finite(limit: float) -> None:
+    with pytest.raises(ValueError, match="frame_loss_scale"):
+        ObjectiveConfig(frame_loss_scale=limit)
 
 
 @pytest.mark.parametrize(("residual", "has_ring"), [("squared", True), ("root", True), ("log", False)])

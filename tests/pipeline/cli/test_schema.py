@@ -42,6 +42,15 @@ def test_texts_and_defaults_are_those_of_the_dataclasses() -> None:
     assert schema["properties"]["placement"]["default"]["plan_clips"] == {"num_cpus": 0.25}
 
 
+@pytest.mark.parametrize(
+    ("command", "key"), [("prepare", "decode.spread_frames"), ("train", "segmenter.photo_layer")]
+)
+def test_what_gwm_sets_itself_is_no_option(command: str, key: str) -> None:
+    assert key.partition(".")[2] not in schema_json(command) + config_yaml(CONFIGS[command], None, [])
+    with pytest.raises(GwmError, match=f"Unknown key '{key}'"):
+        config_yaml(CONFIGS[command], None, [f"{key}=1"])
+
+
 def test_another_command_is_a_sentence() -> None:
     with pytest.raises(GwmError, match="'demo' has no configuration: choose prepare, train"):
         schema_json("demo")

@@ -79,7 +79,6 @@ def test_every_image_gets_its_objects_once_although_a_node_dies_in_each_job(
         flow,
         "estimate_flow.estimator=dis",
         f"max_frames={NUM_FRAMES}",
-        f"decode.spread_frames={NUM_FRAMES}",
         "decode.clip_frames=2",
         killed_at="shards",
     )

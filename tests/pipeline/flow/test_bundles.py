@@ -5,6 +5,7 @@ import json
 import time
 from collections import Counter
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -17,7 +18,7 @@ from torchvision.models.optical_flow import raft_small
 
 from gwm.cli.main import main
 from gwm.common.errors import UnitError
-from gwm.config import DecodeConfig
+from gwm.config import DecodeConfig, PrepareConfig
 from gwm.engine import stage
 from gwm.engine.executor import DeviceError, Executor
 from gwm.flow import estimate_flow
@@ -43,6 +44,16 @@ def make_videos(make_video: Any, numbers: range) -> None:
         )
 
 
+@pytest.fixture
+def one_frame_each(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes `gwm prepare` take a single frame of each video, whichever of them fail."""
+
+    def with_sampling(config: PrepareConfig, _: object) -> PrepareConfig:
+        return replace(config, decode=replace(config.decode, spread_frames=1, max_clips=1))
+
+    monkeypatch.setattr("gwm.commands.prepare.with_sampling", with_sampling)
+
+
 def prepare(folder: Path, output: str, *words: str) -> dict[str, Any]:
     main(["prepare", str(folder / "videos"), str(folder / output), "decode.short_side_px=null", *words])
     return json.loads((folder / output / "summary.json").read_text())
@@ -52,7 +63,7 @@ def shards_of(output: Path) -> dict[str, dict[str, Any]]:
     return {file.name: pq.read_table(file).to_pydict() for file in (output / "shards").iterdir()}
 
 
-@pytest.mark.usefixtures("without_ray")
+@pytest.mark.usefixtures("without_ray", "one_frame_each")
 def test_one_frame_of_each_video_fills_the_batches_of_a_gpu(
     make_video: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -61,7 +72,7 @@ def test_one_frame_of_each_video_fills_the_batches_of_a_gpu(
     (tmp_path / "videos/text.mp4").write_text("no video")
     torch.save(raft_small(weights=None).state_dict(), tmp_path / "raft.pth")
     words = ["estimate_flow.estimator=raft_small", f"estimate_flow.weights={tmp_path / 'raft.pth'}"]
-    words += ["estimate_flow.iterations=1", "decode.spread_frames=1", "decode.max_clips=1"]
+    words += ["estimate_flow.iterations=1"]
     pairs, refine, decode = list[int](), Raft._refine, DecodeClip.work
 
     def work(self: DecodeClip, clip: Clip) -> Iterator[Clip]:
@@ -167,7 +178,7 @@ def test_a_slow_bundle_stays_whole_and_a_faulty_gpu_is_not_its_fault(
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("ray_local")
+@pytest.mark.usefixtures("ray_local", "one_frame_each")
 def test_on_ray_the_videos_share_tasks_and_a_rerun_adds_a_new_one(
     make_video: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -177,7 +188,7 @@ def test_on_ray_the_videos_share_tasks_and_a_rerun_adds_a_new_one(
     monkeypatch.setattr(Feed, "note_result", lambda *given: rows.append(0) or note_result(*given))
     make_videos(make_video, range(39))
     (tmp_path / "videos/text.mp4").write_text("no video")
-    words = ["estimate_flow.estimator=dis", "decode.spread_frames=1", "decode.max_clips=1", *WORDS["prepare"]]
+    words = ["estimate_flow.estimator=dis", *WORDS["prepare"]]
     summary, before = prepare(tmp_path, "flow", *words), shards_of(tmp_path / "flow")
     assert (summary["videos"], summary["units"]) == (40, {"done": 39, "skipped": 0, "quarantined": 1})
     assert 4 <= len(rows) <= 6, "each row is one task of the last three stages"
