@@ -39,8 +39,8 @@ from gwm_model.inference.crop_refinement import (
 from gwm_model.inference.merge import drop_full_masks
 from gwm_model.inference.postprocess import NetworkOutput, only_near, postprocess
 from gwm_model.inference.predictor import Features, pixels_of_tensor
-from gwm_model.inference.predictor import Resized as Resized
-from gwm_model.inference.predictor import default_batch_size as default_batch_size
+from gwm_model.inference.predictor import Resized
+from gwm_model.inference.predictor import default_batch_size
 from gwm_model.inference.region_predictor import RegionPredictor
 from gwm_model.inference.tiles import tiled_views, tiles_of, with_tiled_masks, with_tiled_view
 from gwm_model.inference.transfer import outputs_on_cpu

@@ -46,7 +46,7 @@ from gwm_model.detector.training import (
     targets_of,
 )
 from gwm_model.images import anchor_positions, tile_zoom
-from gwm_model.inference.object_finder import default_batch_size
+from gwm_model.inference.predictor import default_batch_size
 from gwm_model.networks.heads import joined
 from gwm_model.networks.precision import inference_precision
 from gwm_model.postprocessing.sam import Sam
