@@ -15,7 +15,7 @@ from gwm.inputs.kinds import ARCHIVE_SUFFIXES, KINDS, is_web, suffix_of
 from gwm.inputs.search import searched_by
 from gwm.io import storage
 
-FOLDER = f"{receipts.FOLDER}/lists"
+LISTS_FOLDER = f"{receipts.FOLDER}/lists"
 """The folder of an output that holds these lists, each under a hash of its content."""
 
 
@@ -31,7 +31,7 @@ def stored_list(files: Sequence[object], output: str) -> Iterator[str]:
     content = "".join(json.dumps({"url": url}) + "\n" for url in urls).encode()
     name = f"{hashlib.sha256(content).hexdigest()[:32]}.jsonl"
     output = storage.absolute(output)
-    url, is_new = storage.join(output, FOLDER, name), not storage.exists(output)
+    url, is_new = storage.join(output, LISTS_FOLDER, name), not storage.exists(output)
     ownership.write_bytes(url, content, ownership.never)
     try:
         yield url
@@ -45,7 +45,7 @@ def stored_list(files: Sequence[object], output: str) -> Iterator[str]:
 
 def is_stored_list(url: str) -> bool:
     """Whether a list file is one of these. Unlike a user's file, it never changes: other inputs make another list."""
-    return posixpath.dirname(url).endswith(f"/{FOLDER}")
+    return posixpath.dirname(url).endswith(f"/{LISTS_FOLDER}")
 
 
 def _url_of(file: object) -> str:

@@ -17,6 +17,7 @@ from gwm.common.fingerprint import Scalar, digest
 from gwm.config import DecodeLimits
 from gwm.formats.dataset import Dataset
 from gwm.formats.input_index import Manifest
+from gwm.formats.input_lists import LISTS_FOLDER, is_stored_list
 from gwm.formats.manifest import ShardEntry
 from gwm.formats.record import INPUTS, DatasetRecord, read_record, update_record
 from gwm.inputs.checksums import UNKNOWN, checksum
@@ -107,6 +108,8 @@ def with_inputs_nearby(output: Dataset) -> Dataset:
     """Returns the output dataset, with its input folder updated if that is gone and its files lie near the output."""
     if not output.root or not storage.is_local(output.root) or storage.exists(output.root):
         return output
+    if is_stored_list(output.record.inputs):  # it has moved with the output
+        return _with_root(output, storage.join(output.url, LISTS_FOLDER))
     roots = [root for root in _candidates_near(output.url, output.root) if _is_there(root)]
     if not roots:
         return output

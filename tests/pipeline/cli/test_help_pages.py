@@ -107,7 +107,7 @@ def config_of(line: str) -> Any:
     name, *words = shlex.split(line)
     given = GROUP.commands[name].make_context(name, list(words)).params
     if name in SERVERS:
-        with mock.patch(f"gwm.commands.{name}.{name}") as server:
+        with mock.patch(f"gwm.extras.{name}.{name}.{name}") as server:
             assert main([name, *words]) == DONE
         return server.call_args.args[0]
     if "words" not in given:

@@ -124,9 +124,10 @@ def test_lists_of_files_share_an_output_that_finds_them_from_any_folder(
         gwm.segment(some, "masks", **options)["images"] for some in (files[:1], files[:2], iter(files[2:]))
     ]
     assert counts == [1, 1, 1]
+    Path("masks").rename("moved")
     monkeypatch.chdir("videos")
     capfd.readouterr()
-    assert main(["export", "../masks", "cutouts"]) == main(["verify", "../masks"]) == 0
+    assert main(["export", "../moved", "cutouts"]) == main(["verify", "../moved"]) == 0
     assert "taken off" not in capfd.readouterr().err
     assert {file.stem for file in Path("cutouts").rglob("*.png")} == {file.stem for file in files}
 
