@@ -25,6 +25,7 @@ from gwm_model.bars import WHOLE, Content
 from gwm_model.config import InferencePrecision
 from gwm_model.cores import in_lists, on_device, survive_fork
 from gwm_model.detector.inference import whole_views
+from gwm_model.detector.interface import NetworkOutput
 from gwm_model.detector.settings import Calibration
 from gwm_model.detector.tiles import FeatureExtractor
 from gwm_model.image_io.decoding import decode_file, swapped
@@ -37,10 +38,8 @@ from gwm_model.inference.crop_refinement import (
     refine_by_crops,
 )
 from gwm_model.inference.merge import drop_full_masks
-from gwm_model.inference.postprocess import NetworkOutput, only_near, postprocess
-from gwm_model.inference.predictor import Features, pixels_of_tensor
-from gwm_model.inference.predictor import Resized
-from gwm_model.inference.predictor import default_batch_size
+from gwm_model.inference.postprocess import only_near, postprocess
+from gwm_model.inference.predictor import Features, Resized, default_batch_size, pixels_of_tensor
 from gwm_model.inference.region_predictor import RegionPredictor
 from gwm_model.inference.tiles import tiled_views, tiles_of, with_tiled_masks, with_tiled_view
 from gwm_model.inference.transfer import outputs_on_cpu

@@ -22,8 +22,7 @@ from jaxtyping import Bool, Float, Int
 from torch import Tensor
 
 from gwm_model.config import MIN_CONFIDENCE, RefineConfig
-from gwm_model.detector.interface import DecodingRequest, DetectorOutput, ModelOutput
-from gwm_model.detector.interface import NetworkOutput as NetworkOutput
+from gwm_model.detector.interface import DecodingRequest, DetectorOutput, ModelOutput, NetworkOutput
 from gwm_model.detector.objects import Category, Instance, component_instances
 from gwm_model.images import Downscaled, Image, as_pixels, resize_map
 from gwm_model.postprocessing.colour_cut import along_colours

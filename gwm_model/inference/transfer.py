@@ -6,7 +6,7 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from gwm_model.inference.postprocess import NetworkOutput
+from gwm_model.detector.interface import NetworkOutput
 
 
 def to_cpu(tensors: Sequence[Tensor]) -> list[Tensor]:

@@ -10,8 +10,8 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from gwm_model.bars import WHOLE, Content
+from gwm_model.detector.interface import NetworkOutput
 from gwm_model.images import Downscaled, Image, as_pixels
-from gwm_model.inference.postprocess import NetworkOutput
 from gwm_model.inference.video_decision import FrameFlow
 
 

@@ -18,10 +18,11 @@ from gwm.formats.masks import instance_columns, mask_columns
 from gwm_model.config import RefineConfig
 from gwm_model.detector.decoding.merging import HeadViews
 from gwm_model.detector.decoding.views import HeadView
+from gwm_model.detector.interface import NetworkOutput
 from gwm_model.detector.loss import cell_targets
 from gwm_model.detector.settings import HeadSettings
 from gwm_model.images import scaled_size, tile_zoom
-from gwm_model.inference.postprocess import NetworkOutput, postprocess
+from gwm_model.inference.postprocess import postprocess
 
 SIZE, INPUT, GRID = (1080, 1920), (252, 448), (36, 64)
 CASES = (2, 200, 1), (30, 70, 1), (30, 70, 2), (500, 17, 8)

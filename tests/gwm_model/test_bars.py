@@ -11,8 +11,8 @@ import torch
 from gwm_model import ObjectFinder, read_image
 from gwm_model.bars import WHOLE, Content, find_content
 from gwm_model.config import RefineConfig
+from gwm_model.detector.interface import NetworkOutput
 from gwm_model.images import Image
-from gwm_model.inference.postprocess import NetworkOutput
 from gwm_model.inference.uncrop import uncropped
 from gwm_model.networks.segmenter import general_segmenter
 

@@ -34,8 +34,9 @@ from torch.nn import functional as F
 
 from gwm_model.config import RefineConfig
 from gwm_model.cores import on_all_cores
+from gwm_model.detector.interface import NetworkOutput
 from gwm_model.images import Image
-from gwm_model.inference.postprocess import NetworkOutput, postprocess
+from gwm_model.inference.postprocess import postprocess
 from gwm_model.inference.stray_parts import border_of, cut_costs, sides_along
 from gwm_model.learning.ridge import moments_of, solve_ridge
 from gwm_model.networks.appearance import affinity_of, unit_patches

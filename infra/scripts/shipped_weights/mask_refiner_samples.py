@@ -10,9 +10,10 @@ import torch
 from torch.nn import functional as F
 
 from gwm_model.config import RefineConfig
+from gwm_model.detector.interface import NetworkOutput
 from gwm_model.images import as_pixels, encode_downscaled
 from gwm_model.inference.object_finder import default_finder, read_image
-from gwm_model.inference.postprocess import NetworkOutput, postprocess
+from gwm_model.inference.postprocess import postprocess
 from gwm_model.networks.segmenter import general_segmenter
 
 SIZE = 256, 384

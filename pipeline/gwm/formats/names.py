@@ -21,6 +21,7 @@ from gwm.formats.plain_names import plain_names, split_ups
 from gwm.formats.record import Naming
 from gwm.inputs.kinds import IMAGE_SUFFIXES, VIDEO_SUFFIXES, Source, is_web
 from gwm.io import storage
+from gwm.io.listing import TEMPORARY_PREFIX
 from gwm.media.pictures import text_chunk, with_chunks
 
 T = TypeVar("T")
@@ -65,7 +66,7 @@ def safe_key(name: str, *, is_folder: bool = False) -> str:
 def _is_plain(part: str) -> bool:
     """Whether a path component can be written as it is, and has no hidden characters."""
     num_bytes = len(part.encode(errors="surrogateescape"))
-    if part.startswith(storage.TEMPORARY_PREFIX) or part.strip(".") == "" or HIDDEN.search(part):
+    if part.startswith(TEMPORARY_PREFIX) or part.strip(".") == "" or HIDDEN.search(part):
         return False
     return num_bytes <= MAX_NAME_BYTES and not re.fullmatch(rf"{DIGEST_MARK}([0-9a-f]{{32}}|files)", part)
 

@@ -30,8 +30,7 @@ from fsspec.spec import AbstractBufferedFile
 from gwm.common.console import REFUSED, split_mark, without_secrets
 from gwm.common.errors import BadUrlError, GwmError
 from gwm.io import listing
-from gwm.io.listing import TEMPORARY_PREFIX as TEMPORARY_PREFIX
-from gwm.io.listing import File, Files, is_listed
+from gwm.io.listing import TEMPORARY_PREFIX, File, Files, is_listed
 from gwm.io.retries import retried
 from gwm.io.s3_listing import S3Listing
 from gwm.io.storage_errors import explained, server_status

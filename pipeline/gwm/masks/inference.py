@@ -39,10 +39,10 @@ from gwm.media.pictures import encode_png
 from gwm.roi import RegionsOfInterest
 from gwm_model.cores import on_all_cores
 from gwm_model.detector.appearance import appearances_of
-from gwm_model.detector.interface import DetectorOutput, ModelOutput, NoObjects
+from gwm_model.detector.interface import DetectorOutput, ModelOutput, NetworkOutput, NoObjects
 from gwm_model.detector.objects import MAX_OBJECTS
 from gwm_model.images import Downscaled, Image, as_pixels, resize_map
-from gwm_model.inference.postprocess import NetworkOutput, postprocess, region_labels
+from gwm_model.inference.postprocess import postprocess, region_labels
 from gwm_model.inference.predictor import Predictor, VideoPredictor
 from gwm_model.inference.video_decision import VideoDecision
 from gwm_model.postprocessing.matting import soft_edges

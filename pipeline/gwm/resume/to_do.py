@@ -38,7 +38,6 @@ from gwm.resume.moves import follow_move
 from gwm.resume.reconcile import Reconciler
 from gwm.resume.shares import Shares, group_recordings, parse_part, share_budget
 from gwm.resume.units import Input, InputVideo, Outcome
-from gwm.resume.units import Settled as Settled
 
 Config = PrepareConfig | SegmentConfig
 LOOKED_UP_AT_ONCE = 4096

@@ -16,11 +16,11 @@ from gwm_model.config import RefineConfig
 from gwm_model.detector.decoding import boxes as box_decoding
 from gwm_model.detector.decoding.merging import HeadViews
 from gwm_model.detector.decoding.views import HeadView
-from gwm_model.detector.interface import DecodingRequest
+from gwm_model.detector.interface import DecodingRequest, NetworkOutput
 from gwm_model.detector.loss import Targets, cell_targets
 from gwm_model.detector.settings import HeadSettings
 from gwm_model.images import resize_map, scaled_size, tile_zoom
-from gwm_model.inference.postprocess import NetworkOutput, Prediction, postprocess
+from gwm_model.inference.postprocess import Prediction, postprocess
 from gwm_model.inference.tiles import tiles_of, with_tiled_masks, with_tiled_view
 from gwm_model.postprocessing.components import iou
 from tests.helpers.ellipses import COLOURS, GRID, SIZE, scene

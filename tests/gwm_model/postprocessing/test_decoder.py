@@ -9,8 +9,8 @@ import torch
 
 from gwm.extras.evaluate.metrics import boundary_f
 from gwm_model.config import RefineConfig, SegmenterConfig
+from gwm_model.detector.interface import NetworkOutput
 from gwm_model.inference.object_finder import ObjectFinder
-from gwm_model.inference.postprocess import NetworkOutput
 from gwm_model.networks.segmenter import Segmenter, general_segmenter
 from gwm_model.postprocessing.components import iou
 from gwm_model.postprocessing.decoder import decoded, load_decoder

@@ -8,7 +8,7 @@ import torch
 
 from gwm_model import postprocess
 from gwm_model.config import RefineConfig
-from gwm_model.inference.postprocess import NetworkOutput
+from gwm_model.detector.interface import NetworkOutput
 
 
 @pytest.mark.parametrize(("cut", "specks", "faint"), [*product([False, True], repeat=3)])

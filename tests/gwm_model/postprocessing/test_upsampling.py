@@ -6,7 +6,8 @@ import torch
 from torch.nn import functional as F
 
 from gwm_model.config import RefineConfig
-from gwm_model.inference.postprocess import NetworkOutput, postprocess
+from gwm_model.detector.interface import NetworkOutput
+from gwm_model.inference.postprocess import postprocess
 from gwm_model.postprocessing.upsampling import CRF_SIDE_PX, crf_upsample, guided_upsample
 
 needs_crf = pytest.mark.skipif(find_spec("pydensecrf") is None, reason="the extra crf is not installed")

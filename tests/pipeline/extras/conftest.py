@@ -7,9 +7,9 @@ import torch
 
 from gwm.extras.recordings import check
 from gwm.formats.model import Model
+from gwm_model.detector.interface import NetworkOutput
 from gwm_model.images import as_pixels
 from gwm_model.inference.object_finder import ObjectFinder
-from gwm_model.inference.postprocess import NetworkOutput
 
 
 @pytest.fixture

@@ -97,7 +97,7 @@ def test_a_disk_without_hard_links_has_one_creator_too(
 
 def test_listing_is_recursive_and_complete(place: str, monkeypatch: pytest.MonkeyPatch) -> None:
     names = sorted(["b/2", "b/1", "a", "b.txt", "b-1", "c/d/e", "c/d.e"])
-    for name in (*names, f"b/{storage.TEMPORARY_PREFIX}half-written"):
+    for name in (*names, f"b/{TEMPORARY_PREFIX}half-written"):
         storage.write_bytes(storage.join(place, name), name.encode())
     call = PatientS3.call_s3
     monkeypatch.setattr(

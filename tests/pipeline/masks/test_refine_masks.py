@@ -19,8 +19,9 @@ from gwm.masks.segment_images import RefineMasks, SegmentImages
 from gwm.masks.sparse_maps import SparseMap
 from gwm_model import ObjectFinder, load_segmenter, read_image
 from gwm_model.config import RefineConfig
+from gwm_model.detector.interface import NetworkOutput
 from gwm_model.images import decode_image
-from gwm_model.inference.postprocess import NetworkOutput, postprocess
+from gwm_model.inference.postprocess import postprocess
 from tests.helpers.pretended_gpu import pretended_gpu
 from tests.helpers.stages import pass_stages
 

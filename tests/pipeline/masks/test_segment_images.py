@@ -13,7 +13,8 @@ from gwm.masks.segment_images import SegmentImages
 from gwm.resume.units import Failure
 from gwm_model import ObjectFinder, load_segmenter, read_image
 from gwm_model.config import RefineConfig
-from gwm_model.inference.postprocess import NetworkOutput, quality_of
+from gwm_model.detector.interface import NetworkOutput
+from gwm_model.inference.postprocess import quality_of
 from tests.helpers.stages import pass_stages
 
 

@@ -16,6 +16,7 @@ from gwm.common.errors import GwmError
 from gwm.formats import manifest
 from gwm.formats.dataset import Dataset, unit_id
 from gwm.io import storage
+from gwm.io.listing import TEMPORARY_PREFIX
 from gwm.resume.verify import verify
 
 
@@ -87,7 +88,7 @@ def test_repair_touches_nothing_that_is_not_ours(
 
 
 def test_a_temporary_file_is_abandoned_only_when_it_is_old(dataset: Dataset) -> None:
-    new, old = (Path(dataset.url) / "shards" / f"{storage.TEMPORARY_PREFIX}{digit * 32}" for digit in "01")
+    new, old = (Path(dataset.url) / "shards" / f"{TEMPORARY_PREFIX}{digit * 32}" for digit in "01")
     for file in (new, old):
         file.write_bytes(b"half")
     os.utime(old, (time.time() - 3600,) * 2)

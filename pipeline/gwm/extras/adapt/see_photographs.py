@@ -18,12 +18,11 @@ from gwm.masks.load_chunk import load_stills
 from gwm.media.frames import FrameList
 from gwm_model.bars import find_content
 from gwm_model.config import MergeConfig, RefineConfig
+from gwm_model.detector.interface import NetworkOutput
 from gwm_model.extras.adapt.still_image_probe import PICTURE_PATCH_PX, initial_pseudo_labels
 from gwm_model.images import Image, as_pixels, digest_of, resize_image
 from gwm_model.inference.object_finder import ObjectFinder
-from gwm_model.inference.predictor import default_batch_size
-from gwm_model.inference.predictor import Resized
-from gwm_model.inference.postprocess import NetworkOutput
+from gwm_model.inference.predictor import Resized, default_batch_size
 from gwm_model.networks.heads import joined
 from gwm_model.stills import Downscaler
 

@@ -23,9 +23,9 @@ from gwm.masks.load_chunk import load_frames, load_frames_as_stills, load_stills
 from gwm.masks.plan_chunks import window_spans
 from gwm.media.images import Mask
 from gwm.report.page import Sample
-from gwm_model.detector.interface import ModelOutput
+from gwm_model.detector.interface import ModelOutput, NetworkOutput
 from gwm_model.inference.merge import bipartitions
-from gwm_model.inference.postprocess import NetworkOutput, Prediction, postprocess
+from gwm_model.inference.postprocess import Prediction, postprocess
 from gwm_model.inference.predictor import Predictor, VideoPredictor
 from gwm_model.inference.video_decision import VideoDecision
 

@@ -15,14 +15,14 @@ from typing import BinaryIO
 from gwm.common.console import printable, without_secrets
 from gwm.common.errors import GwmError
 from gwm.io import storage
-from gwm.io.listing import in_order
+from gwm.io.listing import TEMPORARY_PREFIX, in_order
 
 Proof = Callable[[str], bool]
 """Returns whether the existing file at a URL is gwm's."""
 
 SET_ASIDE = ".gwm_replaced"
 """The hidden folder beside a file in which `set_aside` keeps copies."""
-HALF_WRITTEN = re.compile(rf"{re.escape(storage.TEMPORARY_PREFIX)}[0-9a-f]{{32}}(-sound)?")
+HALF_WRITTEN = re.compile(rf"{re.escape(TEMPORARY_PREFIX)}[0-9a-f]{{32}}(-sound)?")
 """The name under which a file is written on a disk until it is complete."""
 
 

@@ -30,9 +30,9 @@ from gwm.formats.model import Model
 from gwm.formats.side_files import StudentRecord
 from gwm.formats.validation import Checks, write_validation
 from gwm.resume.verify import verify
+from gwm_model.detector.interface import NetworkOutput
 from gwm_model.images import as_pixels
 from gwm_model.inference.object_finder import ObjectFinder
-from gwm_model.inference.postprocess import NetworkOutput
 
 SCENERY = cv2.resize(np.random.default_rng(0).integers(30, 130, (6, 8, 3), np.uint8), (64, 48))
 COLOURS = {"x": (255, 255, 255), "r": (255, 0, 0)}
