@@ -60,7 +60,7 @@ def with_chosen_tiles(
     elif model is None:
         return replace(config, tiles=1)
     elif config.tiles is None:
-        return replace(config, tiles=_default_tiles(config, model))
+        return replace(config, tiles=_default_tiles(model))
     elif model.capabilities.own_scale:
         choice = TileChoice(1, f"{model.capabilities.name} has learned the size of its objects")
     elif model.finds_instances:
@@ -74,9 +74,9 @@ def with_chosen_tiles(
     return replace(config, tiles=choice.tiles)
 
 
-def _default_tiles(config: SegmentConfig, model: Model) -> int:
-    """Returns the model's own tiles if its objects are wanted; a foreground mask alone needs none."""
-    tiles = model.default_tiles if config.write_objects else 1
+def _default_tiles(model: Model) -> int:
+    """Returns the model's own tiles, and tells the user if it has any."""
+    tiles = model.default_tiles
     if tiles > 1:
         inform(
             f"gwm: this model has learned small objects, so its default is tiles={tiles}. For objects of another size "

@@ -213,12 +213,28 @@ def test_small_objects_get_tiles_unless_a_number_is_given(
         images=f"{tmp_path}/in", output=f"{tmp_path}/out", model=str(model), write_objects=True
     )
     assert plan_segment(replace(config, tiles=1)).job.config.tiles == 1
-    assert plan_segment(replace(config, write_objects=False)).job.config.tiles == 1
+    of_plain_masks = plan_segment(replace(config, write_objects=False)).job
+    assert (of_plain_masks.config.tiles, of_plain_masks.values["frames_as_stills"]) == (2, True)
     segment("decode.stride=8")
     assert "its default is tiles=2" in capsys.readouterr().err
     monkeypatch.setattr(Model, "default_tiles", 1)
     segment("decode.stride=8")
     assert read_record(config.output).number("tiles") == 2
+
+
+@pytest.mark.parametrize("name", ["model.onnx", "model.pt2"])
+def test_a_graph_of_a_model_that_needs_tiles_is_exported_only_on_request(
+    name: str, model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any
+) -> None:
+    monkeypatch.setattr(Model, "default_tiles", 2)
+    monkeypatch.setattr("gwm.extras.export.export.resolve_name", lambda _: lambda _: b"graph")
+    command = ["export", str(model), str(graph := tmp_path / name)]
+    for options, message in (([], "add tiles=1"), (["tiles=2"], "tiles must be 1")):
+        assert main([*command, *options]) != 0
+        assert message in capsys.readouterr().err
+        assert not graph.exists()
+    assert main([*command, "tiles=1"]) == 0
+    assert graph.read_bytes() == b"graph"
 
 
 @pytest.mark.parametrize(("region", "tiles"), [("roi", 2), ("ignore", 1)])
