@@ -24,7 +24,7 @@ def prepare(config: PrepareConfig) -> dict[str, Any]:
     videos.config = config
     open_flow_source(config, "cpu")  # the network has its weights; no cluster was joined for this
     roi = RegionsOfInterest.given(config.decode)
-    roi.check(videos, config.decode, config.output)
+    roi.check(videos.of_all_parts(), config.decode, config.output)
     job = flow_job(config, videos).begin(videos.root)
     roi.keep_in(job.output)
     if not config.skip_motionless:

@@ -221,7 +221,7 @@ def train_first_cameras(run: Run, plan: SegmentPlan, learning: "LearningPlan") -
 
 
 def check_coverage(running: JobRun, plan: SegmentPlan, summary: dict[str, Any]) -> None:
-    """Raises GwmError if the inputs held nothing to segment, and warns of regions of interest that match no video."""
+    """Raises GwmError if the inputs held nothing to segment, and warns of doubts about which video has which region."""
     config = plan.config
     if config.part is not None:
         return
@@ -230,7 +230,7 @@ def check_coverage(running: JobRun, plan: SegmentPlan, summary: dict[str, Any]) 
         time_range = f" from decode.start_s={config.decode.start_s:g} on" if config.decode.start_s else ""
         raise GwmError(f"There is no image or video in {config.images}{time_range}.")
     if not summary["dataset"]["num_photographs"]:
-        plan.roi.say_unused({entry.source for entry in running.entries})
+        plan.roi.say_doubts({entry.source for entry in running.entries})
 
 
 def validation_of(job: Job[SegmentConfig], entries: Sequence[ShardEntry]) -> dict[str, Any]:

@@ -92,7 +92,7 @@ def plan_segment(config: SegmentConfig, inputs: JobInputs | None = None) -> Segm
     check_refinement(config.refine)
     kept_types = inputs.kept_types()
     roi = RegionsOfInterest.given(config.decode)
-    roi.check(inputs, config.decode, config.output)
+    roi.check(inputs.of_all_parts(), config.decode, config.output)
     existing = Dataset.found(config.output)
     has_begun = existing is None and any(job.has_begun for job in recorded_states(config.output))
     if existing is None:

@@ -177,9 +177,9 @@ class JobInputs:
             places = manifest.plain_places(_names_in(batch), [source.size_bytes for source in sources])
             yield from filterfalse(manifest.current, compress(sources, places < 0))
 
-    def _inputs_of_all_parts(self) -> Iterator[Source]:
-        """Returns the inputs regardless of `part=`, from the cache if the job has no parts."""
-        return iter(self) if self.config.part is None else self._listed()
+    def of_all_parts(self) -> Iterator[Source]:
+        """Yields the inputs regardless of `part=`, from the cache if the job has no parts."""
+        yield from self if self.config.part is None else self._listed()
 
     def kept_types(self) -> list[tuple[str, str]]:
         """Infers the types of the input columns that a new output copies. Raises GwmError for missing columns."""
@@ -227,7 +227,7 @@ class JobInputs:
 
     def begins_with_images(self, count: int) -> bool:
         """Whether the inputs begin with `count` still images. Of archives, it is estimated from their sizes."""
-        sources = self._inputs_of_all_parts()
+        sources = self.of_all_parts()
         first = next(sources, None)
         if first is None:
             return count == 0
@@ -256,7 +256,7 @@ class JobInputs:
     @cached_property
     def _num_videos(self) -> int:
         """The cached result of `num_videos`."""
-        sources = list(self._inputs_of_all_parts())
+        sources = list(self.of_all_parts())
         recordings = group_recordings(sources, Manifest(), self._checksums)
         kinds = Counter(source.kind for source in sources if source.name not in recordings.copies)
         num_archives = kinds.pop("archive", 0)

@@ -10,7 +10,7 @@ from itertools import islice
 import numpy as np
 
 from gwm.common.console import printable, say_once
-from gwm.common.errors import UnitError, as_gwm_error
+from gwm.common.errors import GwmError, UnitError, as_gwm_error
 from gwm.common.limits import MAX_CORNERS
 from gwm.config import DecodeLimits
 from gwm.formats.masks import decode_mask, encode_mask
@@ -87,6 +87,16 @@ def key_for(name: str, keys: Container[str]) -> str:
     if fitting and fitting[0].isdecimal():
         return [key for key in fitting if key.isdecimal()][-1]
     return next(iter(fitting), EVERY_INPUT)
+
+
+def unused_file_error(option: str, unused: str, without_file: str) -> GwmError:
+    """Returns the error for a region file that matches no input while an input has none: its name may be mistyped."""
+    return GwmError(
+        printable(
+            f"{option} has a file for {unused}, but no input has that name, and {without_file} has no file: name the "
+            "file like its video or folder, or move it away."
+        )
+    )
 
 
 def say_rivals(option: str, names: Iterable[str], keys: Container[str]) -> None:

@@ -5,10 +5,11 @@ The driver copies the user's regions into the output as regions.json, which work
 
 import json
 import posixpath
+import sys
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
-from itertools import islice
+from itertools import chain, islice
 
 import cv2
 import numpy as np
@@ -20,12 +21,13 @@ from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed
+from gwm.inputs.sources import unpacked
 from gwm.io import storage
 from gwm.media.ffmpeg.index import PLAIN, Look, VideoIndex
 from gwm.media.images import Mask
 from gwm.media.video import size_and_look
 from gwm.roi import files
-from gwm.roi.files import EVERY_INPUT, key_for
+from gwm.roi.files import EVERY_INPUT, key_for, keys_of
 from gwm.roi.shapes import STATE_SIZE, Misfit, Roi, Size, drawn, is_in_pixels, misfits
 from gwm_model.images import anchor_positions
 
@@ -81,11 +83,13 @@ class RegionsOfInterest:
     def check(self, inputs: Iterable[Source], decode: FrameSelection, output: str) -> None:
         """Checks that the regions fit some inputs' frames and names; warns if unsure, raises GwmError if clearly not.
 
-        An existing output is resumed instead, and `check_video` fails only the affected videos.
+        An existing output is resumed despite a misfit, and `check_video` fails only the affected videos.
         """
         if not any(self._by_option.values()):
             return
+        inputs = iter(inputs)
         listed = [*islice(inputs, MOST_LISTED)]
+        self.check_names(chain(listed, inputs), decode, output)
         self.check_frames(listed, decode, output)
         names = [source.name for source in listed]
         for option, regions in self._by_option.items():
@@ -94,7 +98,31 @@ class RegionsOfInterest:
             else:
                 files.say_rivals(f"decode.{option}", names, regions)
         if len(listed) < MOST_LISTED and all(source.kind != "archive" for source in listed):
-            self.say_unused(names)
+            self.say_doubts(names)
+
+    def check_names(self, inputs: Iterable[Source], limits: DecodeLimits, output: str) -> None:
+        """Raises GwmError if a folder of regions has a file that matches no input, while an input has no file.
+
+        The videos that the output has results of count too. The listing ends once every file has matched.
+        """
+        unused = {option: regions.keys() - {EVERY_INPUT} for option, regions in self._by_option.items()}
+        if not any(unused.values()):
+            return
+        existing = Dataset.found(output)
+        for name in {entry.source for entry in existing.table()} if existing else ():
+            for keys in unused.values():
+                keys.difference_update(keys_of(name))
+        without_file: dict[str, str] = {}
+        for source in unpacked(inputs, limits, sys.maxsize):
+            for option, keys in unused.items():
+                keys.difference_update(keys_of(source.name))
+                if key_for(source.name, self._by_option[option]) == EVERY_INPUT:
+                    without_file.setdefault(option, source.name)
+            if not any(unused.values()):
+                return
+        for option, name in without_file.items():
+            if unused[option]:
+                raise files.unused_file_error(f"decode.{option}", min(unused[option]), name)
 
     def check_frames(self, inputs: Sequence[Source], limits: DecodeLimits, output: str) -> None:
         """Checks that the regions fit a few inputs' first frames. A clear misfit in a new output raises GwmError."""
@@ -121,16 +149,14 @@ class RegionsOfInterest:
             if misfit.is_certain:
                 say_once(f"gwm: {misfit.reason}.")
 
-    def say_unused(self, names: Iterable[str]) -> None:
-        """Warns of region files that match none of these videos or several, and of videos without a region file."""
+    def say_doubts(self, names: Iterable[str]) -> None:
+        """Warns of region files that match several of these videos, and of videos without a region file."""
         names = sorted(names)
         for option, regions in self._by_option.items():
             files.say_rivals(f"decode.{option}", names if regions else (), regions)
             users = defaultdict[str, list[str]](list)
             for name in names if regions and EVERY_INPUT not in regions else ():
                 users[key_for(name, regions)].append(name)
-            if unused := sorted(regions.keys() - {EVERY_INPUT, *users}):
-                say_once(f"gwm: decode.{option} has a file for {_some(unused)}, but no video has that name.")
             if without := users.pop(EVERY_INPUT, None):
                 say_once(f"gwm: decode.{option} has no file for {_some(without)}.")
             for key, own in users.items():

@@ -109,6 +109,16 @@ def test_what_is_in_doubt_is_said(read, spec, cause, capsys):
     assert cause in capsys.readouterr().err
 
 
+def test_a_file_that_matches_nothing_is_refused_while_an_input_has_none(monkeypatch):
+    monkeypatch.setattr("gwm.roi.watched.MOST_LISTED", 1)
+    for name in ("gate", "shed"):
+        write(f"roi/{name}.txt", "0,0,200,100")
+    with pytest.raises(GwmError, match=r"decode\.roi has a file for shed, .* yard\.png has no file"):
+        watched("roi")
+    assert watched("roi", names=["gate.png"]).any(), "the files of other cameras do no harm"
+    assert watched("roi", names=["gate.png", "yard.png", "shed/1.png"]).any(), "a late input has that name"
+
+
 def test_doubts_about_several_inputs_and_options(capsys):
     write("roi/gate.txt", "0,0,200,100")
     watched("roi", "0,0,300,120")
@@ -123,7 +133,7 @@ def test_frames_that_are_not_shown_as_they_are_stored(look, cause):
     assert cause in misfit.reason
 
 
-def test_zones_are_named_by_labels_or_files(capsys):
+def test_zones_are_named_by_labels_or_files():
     def names(spec):
         zones = Zones.read(spec, DecodeLimits(), videos := ["gate.mp4", "yard/1.mp4"])
         return [[*zones.masks(name, SIZE)] for name in videos]
@@ -133,11 +143,13 @@ def test_zones_are_named_by_labels_or_files(capsys):
     for path in ("cameras/yard/pond", "cameras/shed", "all/nest", "all/feeder"):
         write(f"{path}.txt", "0,0,200,100")
     assert names("cameras") == [["left", "right"], ["pond"]]
-    assert "a file for shed" in capsys.readouterr().err
+    Path("cameras/gate.json").rename("cameras/gaet.json")
+    with pytest.raises(GwmError, match=r"a file for gaet, .* gate\.mp4 has no file"):
+        names("cameras")
     assert names("all") == [["feeder", "nest"]] * 2
     assert names("0,0,.5,1;.5,0,1,1") == [["1", "2"]] * 2
     assert np.array_equal(
-        Zones.read("cameras/gate.json", DecodeLimits(), ["a"]).masks("a", SIZE)["right"], RIGHT
+        Zones.read("cameras/gaet.json", DecodeLimits(), ["a"]).masks("a", SIZE)["right"], RIGHT
     )
-    with pytest.raises(GwmError, match="none of its files"):
+    with pytest.raises(GwmError, match="a file for shed"):
         names("others")

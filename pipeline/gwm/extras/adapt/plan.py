@@ -104,6 +104,8 @@ def plan_learning(
         if sources is None:
             say_if_outdated(job.config, first)
         return LearningPlan(job=job, objective=objective, is_finished=True)
+    if sources is None:
+        RegionsOfInterest.given(config.decode).check_names(inputs_of(config), config.decode, config.output)
     search, every = ExampleSearch(masks, job.config.decode), chain(first, given)
     of_boxes = InputSearch([each.path for each in objects.images] if objects else [], job.config.decode)
     watched = search.watch(every) if masks else every

@@ -28,6 +28,7 @@ from gwm.inputs.kinds import Source
 from gwm.io import config_paths, storage
 from gwm.labels.truth.objects import ObjectTruth, check_num_classes
 from gwm.resume.moves import follow_inputs, listing_digest, stamps_digest
+from gwm.roi import RegionsOfInterest
 from gwm.tracking.registered_model import is_builtin, model_folder
 from gwm_model.config import CONFIG_FILE
 from gwm_model.detector.compact.scale import SCALE
@@ -204,6 +205,7 @@ def plan_distillation(config: DistillConfig) -> DistillPlan:
     first_inputs = [*islice(inputs_of(config), READ_AT_ONCE)]
     model = _given_model(config)
     check_can_learn(config)
+    RegionsOfInterest.given(config.decode).check_names(inputs_of(config), config.decode, config.output)
     config = config_paths.with_absolute_paths(replace(config, model=model.url if model else None))
     follow_inputs(config.output, config.images, first_inputs)
     contents = {

@@ -35,7 +35,7 @@ class Zones:
     def read(spec: str, limits: DecodeLimits, video_names: Iterable[str]) -> "Zones":
         """Reads the option `zones=`: inline polygons, which are numbered from 1, a file, or a folder of files.
 
-        GwmError if it cannot be read, or if none of its files applies to any of these videos.
+        GwmError if it cannot be read, or if one of its files applies to none of these videos while one has none.
         """
         names = list(video_names)
         with files.errors_of("zones", spec):
@@ -50,12 +50,15 @@ class Zones:
             if EVERY_INPUT in urls:
                 files.say_other_camera("zones", urls[EVERY_INPUT], names)
             video_keys = {key for name in names for key in files.keys_of(name)}
-            zones = Zones(_read_zone_files(urls, limits, video_keys))
-            files.say_rivals("zones", names, zones._regions_by_key)
+            by_key = _read_zone_files(urls, limits, video_keys)
+            unused = by_key.keys() - video_keys - {EVERY_INPUT}
+            without_file = [name for name in names if files.key_for(name, by_key) == EVERY_INPUT]
+            if unused and without_file:
+                raise files.unused_file_error("zones", min(unused), without_file[0])
+            zones = Zones(by_key)
+            files.say_rivals("zones", names, by_key)
             without_zones = [name for name in names if not zones._keys_for(name)]
             if without_zones:
-                if len(without_zones) == len(names):
-                    raise UnitError(f"none of its files is named like a video or its folder, as {names[0]}")
                 more = f" and {len(without_zones) - 1:,} more" if len(without_zones) > 1 else ""
                 say_once(f"gwm: zones has no file for {printable(without_zones[0])}{more}.")
             return zones
@@ -96,7 +99,7 @@ def _read_zone_files(
 
     A file that is named like a video or its folder has that camera's zones. Any other file is named after a zone, and
     applies to the videos that are named like the file's folder, or to all if it is at the top. But it is taken for the
-    file of a missing camera, with a warning, if it lies beside cameras' files, or at the top with labels of its own.
+    file of a missing camera if it lies beside cameras' files, or at the top with labels of its own.
     """
     regions_by_key = defaultdict[str, NamedRegions](list)
     folders_with_camera_files = {posixpath.dirname(path) for path in urls if path in video_keys}
@@ -106,8 +109,5 @@ def _read_zone_files(
         has_labels = list(regions) != [path]
         is_named_after_zone = folder not in folders_with_camera_files and (folder or not has_labels)
         key = folder if is_named_after_zone else path
-        if key in video_keys or key == EVERY_INPUT:
-            regions_by_key[key] += regions.items()
-        else:
-            say_once(f"gwm: zones has a file for {printable(key)}, but no video has that name.")
+        regions_by_key[key] += regions.items()
     return dict(regions_by_key)

@@ -144,8 +144,11 @@ def test_regions_come_as_images_polygons_and_outlines_for_all_videos_or_for_each
     Path("roi/b.mp4.json").write_text(json.dumps({"shapes": [shape], "imageHeight": 48, "imageWidth": 64}))
     Path("roi/typo.txt").write_text("0 0 9 9")
     options = "decode.roi=roi", "decode.ignore=0,0,64,22"
+    assert segment(*options, images="videos") == 1
+    assert "has a file for typo, but no input has that name, and d.mp4 has" in capsys.readouterr().err
+    assert not Path("masks").exists()
+    Path("roi/typo.txt").unlink()
     assert segment(*options, images="videos") == DONE
-    assert "has a file for typo" in capsys.readouterr().err
     for row in rows():
         expected = truth(row["frame_index"])
         expected[:22] = expected[:, {"a": 16, "b": 24, "door/c": 32, "d": 64}[row["source"][:-4]] :] = False
@@ -154,10 +157,35 @@ def test_regions_come_as_images_polygons_and_outlines_for_all_videos_or_for_each
     record("videos/typo.mp4", np.arange(4) / 10)
     Path("roi/typo.txt").write_text("0 0 8 8")
     assert segment(*options, images="videos") == DONE, "a new video may bring its region"
+    Path("videos/typo.mp4").unlink()
+    assert segment(*options, images="videos") == DONE, "its file may stay when it goes"
     Path("roi/d.txt").write_text("0 0 9 9")
     assert segment(*options, images="videos") == 1
     assert "another decode.roi or decode.ignore for d.mp4" in capsys.readouterr().err
     assert not verify("masks")
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "segment model=model",
+        "segment model=model part=1/2",
+        "segment",
+        "prepare estimate_flow.estimator=dis",
+        "adapt",
+        "distill",
+    ],
+)
+def test_every_command_refuses_a_mistyped_exclusion(command, capsys):
+    record(times_s=[0])
+    with tarfile.open("videos.tar", "w") as archive:
+        archive.add("cam.mp4", "gate.mp4")
+    Path("ignore").mkdir()
+    Path("ignore/gaet.txt").write_text("0 0 9 9")
+    name, *options = command.split()
+    assert main([name, "videos.tar", "out", "decode.ignore=ignore", *options]) == 1
+    assert "a file for gaet, but no input has that name, and videos.tar/gate.mp4" in capsys.readouterr().err
+    assert not Path("out").exists()
 
 
 @pytest.mark.parametrize("region", ["missing.png", "1,2,3", "black.png"])
