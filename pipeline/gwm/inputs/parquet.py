@@ -39,8 +39,8 @@ class ParquetReader:
         footer = self._file.metadata
         self._sizes = [footer.row_group(number).num_rows for number in range(footer.num_row_groups)]
         self._starts = [0, *accumulate(self._sizes)]
-        self._reading: tuple[Sequence[str], int] | None = None
-        """The columns and the row group of `_batches`."""
+        self._reading: tuple[Sequence[str], int, int] | None = None
+        """The columns, the row group and the batch size of `_batches`."""
         self._batches: Iterator[pa.RecordBatch] = iter(())
         self._first, self._batch = 0, pa.record_batch({})
         self.names: list[str] = self._file.schema_arrow.names
@@ -52,7 +52,7 @@ class ParquetReader:
         if row >= self._starts[-1]:
             return None
         group = bisect_right(self._starts, row) - 1
-        if self._reading != (columns, group) or row < self._first:
+        if self._reading != (columns, group, at_once) or row < self._first:
             self._batches = self._file.iter_batches(at_once, [group], columns, use_threads=False)
             self._first, self._batch = self._starts[group], pa.record_batch({})
         self._reading = None  # until it has worked
@@ -60,7 +60,7 @@ class ParquetReader:
             self._first, self._batch = self._first + len(self._batch), next(self._batches, None)
             if self._batch is None:
                 raise UnitError("it has fewer rows than its footer says")
-        self._reading = columns, group
+        self._reading = columns, group, at_once
         return self._batch[row - self._first :]
 
     @cached_property

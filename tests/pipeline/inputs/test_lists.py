@@ -1,5 +1,6 @@
 """Lists in folders and patterns, their columns, and lists that are too long to hold."""
 
+import io
 import tracemalloc
 from collections import deque
 from itertools import islice
@@ -11,6 +12,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from gwm.inputs.columns import column_of, types_of
+from gwm.inputs.parquet import ParquetReader
 from gwm.inputs.sources import find_images
 from gwm.io import storage
 from tests.helpers.input_files import Said, encoded, put
@@ -66,6 +68,11 @@ def test_a_long_list_is_not_held(suffix: str, tmp_path: Path) -> None:
     finally:
         tracemalloc.stop()
     assert last.url == urls[9_999]
+
+
+def test_a_look_at_the_first_rows_of_parquet_does_not_shrink_later_batches() -> None:
+    reader = ParquetReader(io.BytesIO(encoded(".parquet", [{"url": "a.jpg"}] * 100)))
+    assert [len(reader.rows_from(0, ["url"], 5)), len(reader.rows_from(0, ["url"]))] == [5, 100]
 
 
 def test_repeated_and_faulty_rows_far_down_cost_nothing_else(tmp_path: Path) -> None:
