@@ -1,5 +1,6 @@
 """Parses a command line into a config, and rejects common mistakes with IN and OUT before anything is written."""
 
+import json
 import posixpath
 from collections.abc import Sequence
 from itertools import islice
@@ -7,10 +8,19 @@ from typing import Any
 
 from gwm.cli.places import FORMATS, RESULTS, TABLES, beside, first_value, input_of, with_keys
 from gwm.cli.schema import CONFIGS, PLACES
+from gwm.common.config_files import read_config_files
 from gwm.common.console import REFUSED, inform, printable
 from gwm.common.errors import GwmError
-from gwm.common.load_config import NO_OPTIONS, TO_BE_GIVEN, Options, load_config, merged_values
+from gwm.common.load_config import (
+    NO_OPTIONS,
+    TO_BE_GIVEN,
+    Options,
+    load_config,
+    merged_values,
+    python_options,
+)
 from gwm.config import DecodeLimits
+from gwm.formats import kept_options
 from gwm.formats.dataset import kind_of
 from gwm.formats.output_kinds import check_kind
 from gwm.inputs.files import is_there
@@ -59,9 +69,31 @@ def read_config(
     config = load_config(CONFIGS[command], path, words, {**options, **derived})
     if is_here:
         _refuse_mistakes(command, config)
+        if kept := _kept_from_last_run(command, config, left_out(config, path, words, options)):
+            config = load_config(CONFIGS[command], path, words, {**options, **derived, **kept})
     if has_no_output:
         inform(f"gwm: no output was named, so results go to {config.output}.")
     return config
+
+
+def left_out(config: Any, path: str | None, words: Sequence[str], options: Options = NO_OPTIONS) -> set[str]:
+    """Returns the names of the options that an output keeps, and that the user has not given for this config."""
+    given = {word.partition("=")[0] for word in words}
+    given.update(name for layer in (*read_config_files(path), options) for name in python_options(layer))
+    return kept_options.kept_values(config).keys() - given
+
+
+def _kept_from_last_run(command: str, config: Any, names: set[str]) -> Options:
+    """Returns the values that the output's last run had for some options, where these differ from the config's."""
+    if command not in kept_options.COMMANDS:
+        return NO_OPTIONS
+    defaults = kept_options.kept_values(config)
+    recorded = kept_options.recorded_options(config.output, names)
+    kept = {name: value for name, value in recorded.items() if value != defaults[name]}
+    if kept:
+        shown = " ".join(f"{name}={json.dumps(value)}" for name, value in kept.items())
+        inform(f"gwm: {config.output} keeps {shown} from its last run.")
+    return kept
 
 
 def _ending(command: str, values: dict[str, Any]) -> str:

@@ -17,7 +17,7 @@ from gwm.engine.job_run import JobRun
 from gwm.engine.marking import marks_output
 from gwm.engine.run import Run, open_run
 from gwm.extras.adapt.layout import ADAPTATION
-from gwm.extras.render.cutout_writer import CutoutWriter, say_missing_cutouts
+from gwm.extras.render.cutout_writer import CutoutWriter
 from gwm.extras.render.overlays import write_overlays
 from gwm.extras.render.write_overlay import draw_small_part
 from gwm.formats import ownership
@@ -85,8 +85,6 @@ def segment_with_model(
             **{**registration, **tracks},
         )
     check_coverage(running, plan, summary)
-    if running.totals.num_rows and not job.config.cutouts:
-        say_missing_cutouts(job.output)
     sections = report_sections(running, inputs)
     write_segment_report(job, summary, running.entries, inputs, sections=sections, executor=running.executor)
     return summary

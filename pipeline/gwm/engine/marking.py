@@ -15,10 +15,10 @@ from typing import Any, TypeVar, cast
 
 from gwm.common.console import without_secrets
 from gwm.common.errors import GwmError
-from gwm.config import DecodeLimits
+from gwm.config import PrepareConfig, SegmentConfig
 from gwm.engine import liveness
 from gwm.engine.gpu_use import GPU_USE
-from gwm.formats import job_states, ownership
+from gwm.formats import job_states, kept_options, ownership
 from gwm.formats.dataset import check_writable
 from gwm.formats.job_states import JobState, Outline
 from gwm.formats.output_kinds import KINDS, check_kind
@@ -41,22 +41,20 @@ _marks = ContextVar[tuple["JobMark", ...]]("marks", default=())
 class JobMark:
     """The state of this process's job in one output, which a thread keeps renewing.
 
-    `spec` is the job's `images` or `videos` if it may share its output, and `limits` say how these are listed.
+    `config` is given if the job has inputs, and so may share its output.
     """
 
     def __init__(
-        self,
-        command: str,
-        output: str,
-        part: str | None = None,
-        spec: str = "",
-        limits: DecodeLimits | None = None,
+        self, command: str, output: str, config: PrepareConfig | SegmentConfig | None = None
     ) -> None:
         self.output = storage.absolute(output)
-        self._spec, self._limits = spec, limits or DecodeLimits()
+        self._config = config
+        self._spec: str = getattr(config, INPUTS[command]) if config else ""
         self._root = ""
-        inputs = spec and without_secrets(storage.absolute(spec))
-        self._job = JobState(run=uuid.uuid4().hex, command=command, inputs=inputs, part=part)
+        inputs = self._spec and without_secrets(storage.absolute(self._spec))
+        self._job = JobState(
+            run=uuid.uuid4().hex, command=command, inputs=inputs, part=config.part if config else None
+        )
         self._announced = self._job.outline
         listed = job_states.recorded_states(self.output)
         self._older = job_states.older_states(self.output, listed)
@@ -82,7 +80,8 @@ class JobMark:
         """Records that the job has passed its checks, and takes the place of its own earlier runs."""
         if self._job.has_begun:
             return
-        if self._spec:
+        if self._config:
+            kept_options.record_options(self.output, self._config)
             record = read_record(self.output)
             self._root = (record and record.root) or input_root(self._spec)
         inputs = _path_from(self._job.inputs, self._root)
@@ -185,9 +184,9 @@ class JobMark:
         return any(map(self._covers, job_states.read_all(self.output, [other[0].file])))
 
     def _covers(self, other: JobState) -> bool:
-        if not self._spec or KINDS.get(other.command) != KINDS[self._job.command]:
+        if self._config is None or KINDS.get(other.command) != KINDS[self._job.command]:
             return True
-        return bool(other.inputs) and covers(self._spec, inputs_url(other, self._root), self._limits)
+        return bool(other.inputs) and covers(self._spec, inputs_url(other, self._root), self._config.decode)
 
     def fail(self, error: BaseException) -> None:
         """Records that the command ends with an error. A job that its checks refuse leaves the output as it was."""
@@ -283,10 +282,7 @@ def marked(command: str, config: Any) -> Iterator[None]:
     check_kind(command, config.output)
     if not _marks.get():  # no other command has called this one
         GPU_USE.clear()
-    if command in INPUTS:
-        mark = JobMark(command, config.output, config.part, getattr(config, INPUTS[command]), config.decode)
-    else:
-        mark = JobMark(command, config.output)
+    mark = JobMark(command, config.output, config if command in INPUTS else None)
     token = _marks.set((*_marks.get(), mark))
     try:
         mark.start()

@@ -41,11 +41,6 @@ def with_sampling(config: PrepareConfig, videos: JobInputs) -> PrepareConfig:
         return config
     recorded_spread = existing.record.number("decode.spread_frames") if existing else None
     if existing and recorded_spread:
-        if config.max_frames is None:
-            say(
-                f"gwm: {existing.url} was started with a frame budget. This run has none, so all frames get flow; "
-                "give max_frames again to limit them."
-            )
         return replace(config, decode=replace(decode, spread_frames=recorded_spread))
     is_clip_length_given = decode.clip_frames != DecodeConfig().clip_frames
     if config.max_frames is None or is_clip_length_given:

@@ -7,12 +7,13 @@ number, and can be read, scored, exported and trained on, but nothing is written
 import json
 import posixpath
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
 import pyarrow as pa
 
+from gwm.common.errors import GwmError
 from gwm.common.fingerprint import digest
 from gwm.formats import manifest, ownership
 from gwm.formats.manifest import READERS, ShardEntry, name_digest
@@ -63,6 +64,10 @@ RESIDUAL_OPTIONS = {
 """The options with which `architecture=auto` meant the residual head in 0.1.0. With any others, it meant MaskFormer."""
 UNTRACKED_OBJECTS = b"untracked_objects"
 """The key of a shard's metadata under which one release kept the objects without a track, as JSON by frame."""
+TRACK_OPTIONS = frozenset({"tracks.max_hidden_s", "tracks.min_length_s", "tracks.num_objects"})
+"""The options of tracking in 0.1.0."""
+TRACKED_WITH_OPTIONS = re.compile(r".*-[0-9a-f]{32}-[0-9a-f]{12}-v2(-all)?")
+"""Matches the marker of a video that was tracked with other values of these than the defaults."""
 PROGRESS_FILES = re.compile(r"progress(?:-(\d+)-of-(\d+))?\.json")
 """Matches the name of a progress file, and finds the two numbers of its part."""
 
@@ -193,6 +198,27 @@ def _checked_tiffs(output: str) -> set[bytes]:
     urls = storage.list_folder(storage.join(output, manifest.FOLDER, "checked-tiffs"))
     contents = in_order(storage.read_bytes, urls, READERS)
     return {content[start : start + size] for content in contents for start in range(0, len(content), size)}
+
+
+def kept_options(output: str, config: Mapping[str, Any], left_out: Collection[str]) -> dict[str, Any]:
+    """Returns what the files of an output show of the options that a rerun keeps, which 0.1.0 did not record.
+
+    `config` has its other options. Raises GwmError if the rerun has `left_out` one whose value they do not show.
+    """
+    if "max_frames" in left_out and config.get("decode.spread_frames"):
+        raise GwmError(
+            f"{output} was started with a frame budget that it has not recorded: give max_frames once more, or "
+            "max_frames=null for the flow of all frames."
+        )
+    if config.get("write_objects") and TRACK_OPTIONS.issubset(left_out):
+        markers = storage.list_folder(storage.join(output, "tracks"))
+        if any(map(TRACKED_WITH_OPTIONS.fullmatch, markers)):
+            raise GwmError(
+                f"{output} was tracked with tracks.* options that it has not recorded: give them once more, or "
+                "tracks.num_objects=null for the defaults."
+            )
+    has_cutouts = "cutouts" in left_out and storage.is_folder(storage.join(output, "cutouts"))
+    return {"cutouts": True} if has_cutouts else {}
 
 
 def states_from_progress(output: str) -> list[dict[str, Any]]:

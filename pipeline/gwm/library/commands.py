@@ -5,6 +5,7 @@ section: `decode={"timeout_s": 60}`. They return the summary that the command pr
 with an error message. The caller's settings of torch and Ray Data are preserved. A Ray that they start keeps running.
 """
 
+import json
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
 from pathlib import Path
@@ -116,7 +117,9 @@ def _table(name: str, masks: str | Path, values: dict[str, Any]) -> pa.Table:
 
     options = _options_of(values | {"format": name, "masks": masks, "output": f"{name}.parquet"})
     config = load_config(ExportConfig, None, [], options)
-    wait_for_earlier_jobs("export", config)
+    unfinished = wait_for_earlier_jobs("export", config)
     table = arrow_table(with_changes(config))
     warn_of_idle_options(config, [*options], {"command": "export"})
-    return table
+    return (
+        table.replace_schema_metadata({"unfinished_inputs": json.dumps(unfinished)}) if unfinished else table
+    )

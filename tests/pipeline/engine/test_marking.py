@@ -9,9 +9,10 @@ from typing import Any
 import pytest
 
 from gwm.cli.status import output_status
-from gwm.config import SegmentConfig
+from gwm.config import PrepareConfig, SegmentConfig
 from gwm.engine import liveness
 from gwm.engine.marking import JobMark, mark_of, marked
+from gwm.formats.migrate import FORMAT_VERSION
 from gwm.io import storage
 from tests.helpers.released import restore_latest
 
@@ -37,7 +38,8 @@ def _photos(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in FILES:
         storage.write_bytes(storage.absolute(f"photos/{name}"), b"image")
     storage.write_bytes("photos/lists/some.csv", b"path\n../../elsewhere/yak.jpg\n")
-    storage.write_json("masks/dataset.json", {"kind": "masks", "config": {}, "root": f"{tmp_path}/photos"})
+    record = {"kind": "masks", "schema_version": FORMAT_VERSION, "config": {}, "root": f"{tmp_path}/photos"}
+    storage.write_json("masks/dataset.json", record)
 
 
 @contextmanager
@@ -55,6 +57,12 @@ def finish(images: str, part: str | None = None) -> None:
 def interrupt(images: str, part: str | None = None) -> None:
     with suppress(KeyboardInterrupt), running(images, part):
         raise KeyboardInterrupt
+
+
+def mark_for(inputs: str, part: str | None, output: str = "masks", command: str = "segment") -> JobMark:
+    if command == "prepare":
+        return JobMark(command, output, PrepareConfig(videos=inputs, output=output, part=part))
+    return JobMark(command, output, SegmentConfig(images=inputs, output=output, model="builtin", part=part))
 
 
 def states(output: str = "masks") -> list[str]:
@@ -115,7 +123,7 @@ def test_a_part_that_ran_before_the_interrupted_job_has_not_covered_it() -> None
 def test_a_job_that_went_on_meanwhile_keeps_all_its_parts() -> None:
     finish("photos/day", "1/2")
     with running("photos"):
-        last_part = JobMark("segment", "masks", "2/2", "photos/day")
+        last_part = mark_for("photos/day", "2/2")
         last_part.begin()
         last_part.finish()
     assert states() == ["finished"] * 3
@@ -144,7 +152,7 @@ def test_the_states_of_the_last_release_keep_their_meaning(
     restore_latest(tmp_path, ["videos", "days", name])
     assert states(name) == before
     for number, (inputs, part) in enumerate(jobs, 1):
-        mark = JobMark("segment" if name == "shared" else "prepare", name, part, inputs)
+        mark = mark_for(inputs, part, name, "segment" if name == "shared" else "prepare")
         mark.begin()
         mark.finish()
         assert (set(states(name)) == {"finished"}) == (number == len(jobs))
@@ -157,7 +165,7 @@ def one_after_another(parts: list[str]) -> None:
 
 
 def all_at_once(parts: list[str]) -> None:
-    marks = [JobMark("segment", "masks", part, "photos") for part in parts]
+    marks = [mark_for("photos", part) for part in parts]
     for step in (JobMark.start, JobMark.begin, JobMark.finish):
         for mark in marks:
             step(mark)

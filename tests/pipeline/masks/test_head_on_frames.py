@@ -140,9 +140,11 @@ def test_other_track_options_change_only_the_ids(segment: Segment, tmp_path: Pat
     assert segment("tracks.num_objects=1")[3] == replace(first[3], object_ids=[1, 0, 0])
     for file in (tmp_path / "out/tracks").glob("*.parquet"):
         file.unlink()
-    assert segment("tracks.min_length_s=0")[3] == replace(first[3], object_ids=[1, 2, 3])
-    assert segment() == first
-    assert "options that this run lacks" in capsys.readouterr().err
+    assert segment("tracks.min_length_s=0", "tracks.num_objects=null")[3] == replace(
+        first[3], object_ids=[1, 2, 3]
+    )
+    assert segment()[3].object_ids == [1, 2, 3]
+    assert segment("tracks.min_length_s=0.1") == first
     assert verify(f"{tmp_path}/out") == []
 
 

@@ -164,7 +164,7 @@ def pngs_of(output: str) -> dict[str, bytes]:
 
 
 @layouts("folder", "list.csv", "tar", "zip", "beside zip", "parquet")
-def test_no_png_stays_of_a_replaced_image(layout: str, segment_stages: StagesOfSegment, capsys: Said) -> None:
+def test_no_png_stays_of_a_replaced_image(layout: str, segment_stages: StagesOfSegment) -> None:
     """The run that sees the change asks for no files, so nothing overwrites the old ones."""
     corpus, config = begun(layout, segment_stages)
     with_files = replace(config, write_files=True, cutouts=True)
@@ -173,13 +173,10 @@ def test_no_png_stays_of_a_replaced_image(layout: str, segment_stages: StagesOfS
     assert len(before) == 4
     corpus.items["b.bmp"] = (2, "cube")
     corpus.write()
-    capsys.readouterr()
     segment(config)
-    assert "no cut-outs of the inputs that this run segmented; cutouts=true" in capsys.readouterr().err
     is_loose = layout in LAYOUTS[:4]
     assert [*pngs_of(config.output)] == [name for name in before if is_loose and "a.bmp" in name]
     segment(with_files)
-    assert "no cut-outs" not in capsys.readouterr().err
     segment(replace(with_files, output=(first := f"{config.output}-fresh")))
     assert pngs_of(config.output) == pngs_of(first) != before
 
@@ -362,21 +359,6 @@ def test_a_spent_budget_names_what_it_leaves_out_and_its_advice_works(
     )
     assert summary["dataset"]["num_videos"] == 2
     assert "used up" not in capsys.readouterr().err
-
-
-def test_a_rerun_without_the_budget_says_that_all_frames_get_flow(
-    stages: StagesOfPrepare, make_video: Any, capsys: Said
-) -> None:
-    make_video(num_frames=6)
-    config = stages.config()
-    config = replace(config, decode=replace(config.decode, clip_frames=32))
-    for _ in range(2):
-        assert prepare(replace(config, max_frames=2))["dataset"]["num_rows"] == 2
-    assert "frame budget" not in capsys.readouterr().err
-    for command in (describe, prepare):
-        command(config)
-        assert "was started with a frame budget. This run has none" in capsys.readouterr().err
-    assert len(rows(config.output)) == 6
 
 
 def test_a_dry_run_refuses_what_the_run_refuses_and_counts_its_own_part(

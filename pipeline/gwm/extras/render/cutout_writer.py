@@ -5,7 +5,6 @@ from gwm.common.errors import UnitError
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.extras.render.cutouts import cutout_file, read_with_mask
-from gwm.formats.dataset import Dataset
 from gwm.formats.masks import MaskRow
 from gwm.formats.names import CUTOUTS
 from gwm.io import storage
@@ -26,10 +25,3 @@ class CutoutWriter(FileWriter):
         except UnitError as error:
             say(f"gwm: no cut-out was written for {printable(row.source)}: {printable(str(error))}.")
             return None
-
-
-def say_missing_cutouts(masks: Dataset) -> None:
-    """Warns that masks were added without cut-outs, if an earlier run into this output wrote cut-outs."""
-    folder = storage.join(masks.url, CUTOUTS)
-    if storage.is_folder(folder):
-        say(f"gwm: {folder} has no cut-outs of the inputs that this run segmented; cutouts=true adds them.")

@@ -102,7 +102,7 @@ def test_a_hidden_object_keeps_its_id_at_any_frame_rate(rate, shown, monkeypatch
     assert track_ids() == {1}
 
 
-def test_changed_options_repeat_only_linking_and_drawing(monkeypatch, capsys):
+def test_changed_options_repeat_only_linking_and_drawing(monkeypatch):
     hide_and_seek()
     assert segment(OBJECTS, "write_files=true") == DONE
     first, marked = shard_bytes("masks"), Path("masks/cam.mp4").read_bytes()
@@ -113,12 +113,9 @@ def test_changed_options_repeat_only_linking_and_drawing(monkeypatch, capsys):
     assert segment(OBJECTS, "tracks.max_hidden_s=0.5", "write_files=true") == DONE
     assert track_ids() == {1, 2}
     assert Path("masks/cam.mp4").read_bytes() != marked
-    for options in (["tracks.max_hidden_s=0.5", "tracks.num_objects=1"], []):
+    for options in (["tracks.num_objects=1"], [], ["tracks.max_hidden_s=4", "tracks.num_objects=null"]):
         assert segment(OBJECTS, *options) == DONE
         assert shard_bytes("masks") == first
-        assert ("1 video with tracks.* options that this run lacks" in capsys.readouterr().err) == (
-            not options
-        )
     assert not verify("masks")
 
 

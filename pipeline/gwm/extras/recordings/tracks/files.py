@@ -81,12 +81,6 @@ class VideoToTrack:
         """Tells whether it was tracked with these options."""
         return self.done_url(config) in self.files
 
-    @property
-    def has_other_options(self) -> bool:
-        """Whether these shards have tracks that were made with other options than the defaults."""
-        others = self.files - {self.done_url(TracksConfig())}
-        return any(url.startswith(self._done_prefix) for url in others)
-
     @cached_property
     def _done_prefix(self) -> str:
         """The common start of the markers' URLs. It changes whenever a shard is rewritten."""

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from gwm.common.console import Progress, counted, say
+from gwm.common.console import Progress, say
 from gwm.config import TracksConfig
 from gwm.engine.executor import Stages
 from gwm.engine.job_run import JobRun
@@ -33,7 +33,6 @@ def track_videos(running: JobRun, sources: Iterable[Source]) -> dict[str, Any]:
     videos = [
         video for video in videos_with_masks(job.output, sources) if not video.is_done(job.config.tracks)
     ]
-    _warn_of_omitted_options(job.config.tracks, videos)
     phases = _Phases(running)
     side_files = SideFiles(job.output)
 
@@ -87,16 +86,6 @@ class _Phases:
     def without_failed(self, videos: Sequence[VideoToTrack]) -> list[VideoToTrack]:
         """Returns the videos that have not failed in any phase so far."""
         return [video for video in videos if video.source.name not in self.failures]
-
-
-def _warn_of_omitted_options(config: TracksConfig, videos: Sequence[VideoToTrack]) -> None:
-    """Warns if a run without `tracks.*` options is about to replace tracks that were made with some."""
-    num_videos = sum(video.has_other_options for video in videos)
-    if config == TracksConfig() and num_videos:
-        say(
-            f"gwm: an earlier run tracked {counted(num_videos, 'video')} with tracks.* options that this run lacks. "
-            "The defaults, which it uses instead, can give other track IDs; repeat the options to get the former ones."
-        )
 
 
 def are_few_undetected(output: Dataset, config: TracksConfig, sources: Iterable[Source]) -> bool:

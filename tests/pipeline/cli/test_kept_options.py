@@ -1,0 +1,101 @@
+"""An option that a rerun leaves out keeps the value of the last run."""
+
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from gwm.cli.command_line import read_command_line, read_config
+from gwm.cli.main import main
+from gwm.common.errors import GwmError
+from gwm.common.fingerprint import flatten
+from gwm.config import TracksConfig
+from gwm.engine.marking import JobMark
+from gwm.extras.recordings.tracks.files import videos_with_masks
+from gwm.formats.dataset import Dataset
+from gwm.inputs.sources import find_videos
+from tests.helpers.released import restore_latest
+
+pytestmark = pytest.mark.usefixtures("without_ray")
+
+
+@pytest.fixture(autouse=True)
+def _inputs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    restore_latest(tmp_path, ["videos", "scenes", "photos"])
+    monkeypatch.chdir(tmp_path)
+
+
+def begin(command: str, *options: str) -> dict[str, Any]:
+    """The options with which a job begins in `out`."""
+    objects = ["write_objects=true"] * (command == "segment")
+    config = read_command_line(command, None, ["videos", "out", *objects, *options])
+    mark = JobMark(command, "out", config)
+    mark.begin()
+    mark.finish()
+    return flatten(config)
+
+
+@pytest.mark.parametrize(
+    ("command", "name", "value", "default"),
+    [
+        ("prepare", "max_frames", "8", "null"),
+        ("prepare", "skip_motionless", "false", "true"),
+        ("prepare", "frames", "true", "null"),
+        ("segment", "decode.read_annotations", "true", "false"),
+        ("segment", "tracks.num_objects", "2", "null"),
+        ("segment", "events.max_pause_s", "5", "1"),
+        ("segment", "clock.time_zone", "UTC", "null"),
+        ("segment", "write_files", "false", "null"),
+        ("segment", "cutouts", "true", "false"),
+    ],
+)
+def test_an_option_that_is_left_out_keeps_its_value(
+    command: str, name: str, value: str, default: str
+) -> None:
+    plain = begin(command)
+    chosen = begin(command, f"{name}={value}")
+    assert begin(command) == begin(command) == chosen != plain
+    assert begin(command, f"{name}={default}") == begin(command) == plain
+
+
+def test_a_default_counts_as_given_in_a_file_and_in_python() -> None:
+    Path("plain.yaml").write_text("tracks:\n  num_objects: null\n")
+    begin("segment", "tracks.num_objects=2", "cutouts=true", "prune=true")
+    config = read_config(
+        "segment",
+        "plain.yaml",
+        ["write_objects=true"],
+        {"images": "videos", "output": "out", "cutouts": False},
+    )
+    assert (config.tracks.num_objects, config.cutouts, config.prune) == (None, False, False)
+
+
+def test_a_rerun_keeps_the_frame_budget_that_the_last_release_asks_for_once(
+    tmp_path: Path, capsys: Any
+) -> None:
+    restore_latest(tmp_path, ["sampled-flow"])
+    words = ["prepare", "scenes", "sampled-flow", "estimate_flow.estimator=dis", "estimate_flow.gaps=1"]
+    words += ["decode.short_side_px=null", "tracking.uri=none"]
+    shards = Dataset(url="sampled-flow").entries()
+    assert main(words) == 1
+    assert "give max_frames once more" in capsys.readouterr().err
+    assert [
+        main([*words, "max_frames=8"]),
+        main(words),
+        main([*words, "max_frames=2", "decode.stride=3"]),
+    ] == [0, 0, 1]
+    assert read_command_line("prepare", None, words[1:]).max_frames == 8
+    assert Dataset(url="sampled-flow").entries() == shards
+
+
+def test_the_last_release_keeps_its_cutouts_and_asks_for_its_options_of_tracking(tmp_path: Path) -> None:
+    restore_latest(tmp_path, ["masks", "tracks"])
+    assert read_command_line("segment", None, ["photos", "masks"]).cutouts
+    words = ["videos/sound.mp4", "tracks", "write_objects=true"]
+    assert read_command_line("segment", None, words).tracks == TracksConfig()
+    (video,) = videos_with_masks(Dataset.read("tracks", kind="masks"), find_videos(words[0]))
+    shutil.move(video.done_url(TracksConfig()), video.done_url(TracksConfig(num_objects=2)))
+    with pytest.raises(GwmError, match="give them once more"):
+        read_command_line("segment", None, words)
+    assert read_command_line("segment", None, [*words, "tracks.num_objects=null"]).tracks == TracksConfig()
