@@ -69,23 +69,27 @@ def read_config(
     config = load_config(CONFIGS[command], path, words, {**options, **derived})
     if is_here:
         _refuse_mistakes(command, config)
-        if kept := _kept_from_last_run(command, config, left_out(config, path, words, options)):
+        if kept := _kept_from_last_run(config, left_out(command, config, path, words, options)):
             config = load_config(CONFIGS[command], path, words, {**options, **derived, **kept})
     if has_no_output:
         inform(f"gwm: no output was named, so results go to {config.output}.")
     return config
 
 
-def left_out(config: Any, path: str | None, words: Sequence[str], options: Options = NO_OPTIONS) -> set[str]:
+def left_out(
+    command: str, config: Any, path: str | None, words: Sequence[str], options: Options = NO_OPTIONS
+) -> set[str]:
     """Returns the names of the options that an output keeps, and that the user has not given for this config."""
+    if command not in kept_options.COMMANDS:
+        return set()
     given = {word.partition("=")[0] for word in words}
     given.update(name for layer in (*read_config_files(path), options) for name in python_options(layer))
     return kept_options.kept_values(config).keys() - given
 
 
-def _kept_from_last_run(command: str, config: Any, names: set[str]) -> Options:
+def _kept_from_last_run(config: Any, names: set[str]) -> Options:
     """Returns the values that the output's last run had for some options, where these differ from the config's."""
-    if command not in kept_options.COMMANDS:
+    if not names:
         return NO_OPTIONS
     defaults = kept_options.kept_values(config)
     recorded = kept_options.recorded_options(config.output, names)

@@ -24,7 +24,7 @@ from requests import RequestException
 
 import gwm
 import gwm_model
-from gwm.cli.command_line import read_command_line
+from gwm.cli.command_line import left_out, read_command_line
 from gwm.cli.final_summary import result_lines
 from gwm.cli.places import PATHS, RESULTS, input_of
 from gwm.common import user_code
@@ -85,8 +85,11 @@ def submit(
     client = job_client(address)
     if not config.tracking.uri and TRACKING_VARIABLE not in variables:
         variables |= _tracking_of_shell(config.output)
+    text = as_yaml(
+        config, without=left_out(command, config, path, words)
+    )  # the job takes these from its output
     with job_errors(str(address)):
-        job_id = _start(client, command, config, variables)
+        job_id = _start(client, command, config, text, variables)
         inform(
             f"gwm: submitted {job_id} to {address}. gwm status shows the job, and ray job stop {job_id} stops it."
         )
@@ -146,8 +149,10 @@ def job_errors(address: str) -> Iterator[None]:
         raise GwmError(f"The Ray job server at {shown} refused: {first_line(error)}.") from error
 
 
-def _start(client: JobSubmissionClient, command: str, config: Any, variables: dict[str, str]) -> str:
-    """Submits the job unless it is already running, and returns its submission ID."""
+def _start(
+    client: JobSubmissionClient, command: str, config: Any, text: str, variables: dict[str, str]
+) -> str:
+    """Submits the job unless it is already running, and returns its submission ID. `text` is its config file."""
     name = job_name(command, config)
     earlier = [
         job_id for job in gwm_jobs(client) if (job_id := str(job.submission_id)).rpartition("-")[0] == name
@@ -164,7 +169,7 @@ def _start(client: JobSubmissionClient, command: str, config: Any, variables: di
         return earlier[-1]
     job_id = f"{name}-{int(earlier[-1].rpartition('-')[2]) + 1 if earlier else 1}"
     try:
-        _send(client, job_id, command, config, variables)
+        _send(client, job_id, command, config, text, variables)
     except RuntimeError as error:
         if "already exists" not in str(error):  # another submission of the same job was faster
             raise
@@ -176,7 +181,7 @@ def _more_work(config: Any) -> str:
 
 
 def _send(
-    client: JobSubmissionClient, job_id: str, command: str, config: Any, variables: dict[str, str]
+    client: JobSubmissionClient, job_id: str, command: str, config: Any, text: str, variables: dict[str, str]
 ) -> None:
     """Uploads the code and the config file to the cluster, and starts the command there."""
     # A second node on the same disk deletes the job's folder to unpack it anew, and MLflow needs a current one.
@@ -185,7 +190,7 @@ def _send(
         chosen = f"${{{TRACKING_VARIABLE}:-${SHELL_TRACKING_VARIABLE}}}"
         entrypoint = f'export {TRACKING_VARIABLE}="{chosen}" && {entrypoint}'
     with tempfile.TemporaryDirectory(prefix="gwm-submit-") as folder:
-        Path(folder, f"{command}.yaml").write_text(as_yaml(config))
+        Path(folder, f"{command}.yaml").write_text(text)
         _copy_own_network(config, folder)
         client.submit_job(
             submission_id=job_id,

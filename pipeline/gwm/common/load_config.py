@@ -8,7 +8,7 @@ import difflib
 import math
 import os
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import cache
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -52,9 +52,15 @@ def config_yaml(cls: type[Any], path: str | None, words: Sequence[str]) -> str:
     return without_secrets(as_yaml(_checked(cls, merged_values(cls, path, words)), allow_unicode=True))
 
 
-def as_yaml(config: Any, *, allow_unicode: bool = False) -> str:
-    """Returns a whole config as YAML that `load_config` can read. No line is folded, which could split a password."""
+def as_yaml(config: Any, *, allow_unicode: bool = False, without: Collection[str] = ()) -> str:
+    """Returns a config as YAML that `load_config` can read, `without` the options of some dotted names.
+
+    No line is folded, which could split a password.
+    """
     values = _options_of(config)
+    for name in without:
+        section, _, option = name.rpartition(".")
+        del (values[section] if section else values)[option]
     return str(yaml.safe_dump(values, sort_keys=False, allow_unicode=allow_unicode, width=math.inf))
 
 

@@ -6,10 +6,11 @@ from typing import Any
 
 import pytest
 
-from gwm.cli.command_line import read_command_line, read_config
+from gwm.cli.command_line import left_out, read_command_line, read_config
 from gwm.cli.main import main
 from gwm.common.errors import GwmError
 from gwm.common.fingerprint import flatten
+from gwm.common.load_config import as_yaml
 from gwm.config import TracksConfig
 from gwm.engine.marking import JobMark
 from gwm.extras.recordings.tracks.files import videos_with_masks
@@ -69,6 +70,17 @@ def test_a_default_counts_as_given_in_a_file_and_in_python() -> None:
         {"images": "videos", "output": "out", "cutouts": False},
     )
     assert (config.tracks.num_objects, config.cutouts, config.prune) == (None, False, False)
+
+
+def test_a_submitted_config_leaves_out_what_the_user_has(tmp_path: Path) -> None:
+    begin("segment", "tracks.num_objects=2", "cutouts=true")
+    words = ["videos", "out", "write_objects=true", "cutouts=false"]
+    submitted = read_command_line("segment", None, words, is_here=False)
+    (tmp_path / "job.yaml").write_text(
+        as_yaml(submitted, without=left_out("segment", submitted, None, words))
+    )
+    config = read_command_line("segment", "job.yaml", [])
+    assert (config.tracks.num_objects, config.cutouts) == (2, False)
 
 
 def test_a_rerun_keeps_the_frame_budget_that_the_last_release_asks_for_once(
