@@ -58,7 +58,7 @@ def with_keys(command: str, words: Sequence[str]) -> list[str]:
     keys = {word.partition("=")[0] for word in named}
     free = [choice for choice in PLACES[command].values() if not keys.intersection(choice)]
     places = _as_typed([word for word in words if not KEY.match(word)])
-    if len(places) > len(free) and all(Path(place).is_file() for place in places[:2]):
+    if len(places) > len(free) and all(map(os.path.isfile, places[:2])):
         raise GwmError(
             f"gwm {command} takes one input: put a pattern in quotes, such as 'photos/*.jpg', or name a folder."
         )
@@ -111,7 +111,7 @@ def _with_ending(source: str, ending: str) -> str:
         raise GwmError(f"Name an output too: gwm cannot derive one from {source}.")
     elif posixpath.basename(source) in ("", ".", ".."):
         return os.path.relpath(f"{storage.absolute(source)}{ending}")
-    if is_remote or Path(source).is_file():
+    if is_remote or os.path.isfile(source):  # noqa: PTH113  a Path raises for a long pattern
         source = posixpath.splitext(source)[0]
     return f"{source}{ending}"
 
@@ -130,7 +130,7 @@ def _with_whole_lists(words: Sequence[str]) -> list[str]:
 def _as_typed(places: list[str]) -> list[str]:
     """Undoes shell globbing: returns the positional arguments with `photos/*.jpg` in place of the files it matched."""
     for files, rest in ((places, []), (places[:-1], places[-1:])):
-        if len(files) < 2 or not all(Path(file).is_file() for file in files):
+        if len(files) < 2 or not all(map(os.path.isfile, files)):
             continue
         folder = posixpath.dirname(files[0])
         pattern = f"*{Path(files[0]).suffix}"

@@ -163,7 +163,7 @@ def _of_image(image: CocoImage, shapes: Sequence[Polygons | Runs], name: str, fi
         size, fit = _extent([points_of(part) for part in polygons]), "corner"
     if not polygons and not runs:  # outlines of two points are slips of the hand
         return ExampleMask(name, size, _nothing(size), is_annotation=True, fit=fit, is_used=not shapes)
-    mask = _filled(polygons, size)
+    mask = filled(polygons, size)
     for shape in runs:
         mask |= mask_of_runs(shape, size, image.title)
     return ExampleMask(name, size, encode_mask(mask), is_annotation=True, fit=fit)
@@ -253,7 +253,7 @@ def _from_yolo(text: str, path: str) -> ExampleMask:
         if np.abs(line.values).max() > 2:
             raise line.not_fractions()
     polygons = [(line.points.ravel() * YOLO_SIZE_PX[0]).tolist() for line in lines]
-    rle = encode_mask(_filled(polygons, YOLO_SIZE_PX)) if polygons else _nothing(YOLO_SIZE_PX)
+    rle = encode_mask(filled(polygons, YOLO_SIZE_PX)) if polygons else _nothing(YOLO_SIZE_PX)
     name = re.sub(r"(?<![^/])labels/", "images/", posixpath.splitext(path)[0])
     return ExampleMask(name, YOLO_SIZE_PX, rle, is_annotation=True, fit="stretch")
 
@@ -268,10 +268,14 @@ def _extent(outlines: Sequence[Any]) -> Size:
     return int(height_px) + 2, int(width_px) + 2
 
 
-def _filled(polygons: Sequence[Sequence[float]], size: Size) -> Mask:
+def filled(polygons: Sequence[Sequence[float]], size: Size) -> Mask:
+    """Returns the union of polygons as a mask of this size."""
     if not polygons:
         return np.zeros(size, np.bool_)
-    return decode_mask(coco.merge(coco.frPyObjects(polygons, *size))["counts"], *size)
+    runs = coco.frPyObjects(polygons, *size)
+    while len(runs) > 1:  # in pairs, since merging one after another takes quadratic time
+        runs = [coco.merge(runs[first : first + 2]) for first in range(0, len(runs), 2)]
+    return decode_mask(runs[0]["counts"], *size)
 
 
 @cache  # a file may list every frame of a long video

@@ -7,10 +7,10 @@ from typing import Any, NamedTuple
 
 import cv2
 import numpy as np
-from pycocotools import mask as coco
 
 from gwm.common.limits import MAX_REGION_OUTLINE_PX
 from gwm.formats.masks import decode_mask
+from gwm.labels.annotations import filled
 from gwm.media.ffmpeg.index import Look
 from gwm.media.images import Mask
 
@@ -40,8 +40,7 @@ class Misfit(NamedTuple):
 def drawn(region: Roi, size_px: Size) -> Mask:
     """Rasterises a region as a mask of this height and width."""
     if "polygons" in region:
-        polygons = [each.ravel().tolist() for each in _corners(region, size_px)]
-        return decode_mask(coco.merge(coco.frPyObjects(polygons, *size_px))["counts"], *size_px)
+        return filled([each.ravel().tolist() for each in _corners(region, size_px)], size_px)
     pixels = decode_mask(region["counts"].encode(), *region["size"])
     if region.get("units") == "pixels":
         return np.pad(pixels, [(0, side) for side in size_px])[: size_px[0], : size_px[1]]

@@ -235,6 +235,15 @@ def test_masks_are_perfect_against_their_own_export(format_: str, tmp_path: Path
     assert ("mask_ap" in summary) == (format_ != "yolo_boxes")
 
 
+def test_ap_is_the_same_if_the_images_are_matched_in_parts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    masks, truth = write_masks(tmp_path), write_coco(tmp_path / "boxes.json")
+    whole = scored(masks, truth)
+    monkeypatch.setattr("gwm_model.detector.metrics.IMAGES_AT_ONCE", 1)
+    assert 0 < scored(masks, truth)["ap"] == whole["ap"] < 1
+
+
 def test_masks_without_objects_are_scored_by_their_components(tmp_path: Path) -> None:
     masks = write_masks(tmp_path, confidences=False, objects=False)
     truth = write_coco(tmp_path / "boxes.json")
