@@ -165,7 +165,7 @@ def _option_of(word: str) -> Options:
 
 def python_options(keywords: Mapping[str, Any], section: str = "") -> dict[str, Any]:
     """Returns the keywords of a Python call, in which a dict is a section, as plain values under dotted names."""
-    options = {}
+    options: dict[str, Any] = {}
     for name, value in keywords.items():
         if isinstance(value, Mapping):
             options |= python_options(value, f"{section}{name}.")

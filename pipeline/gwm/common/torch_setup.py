@@ -88,7 +88,7 @@ def default_torch_modes() -> Iterator[None]:
 
     with ExitStack() as modes:
         modes.enter_context(torch.inference_mode(False))
-        modes.enter_context(torch.enable_grad())  # type: ignore[no-untyped-call]
+        modes.enter_context(torch.enable_grad())
         for device_type in filter(torch.is_autocast_enabled, ("cpu", "cuda")):
             modes.enter_context(torch.autocast(device_type, enabled=False))
         if torch.get_default_device().type != "cpu":  # this context slows every call of torch
