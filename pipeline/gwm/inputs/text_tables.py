@@ -108,7 +108,7 @@ def _table_rows(
     delimiters = DELIMITERS[::-1] if suffix == ".tsv" else DELIMITERS
     if first and (declared := DECLARED_DELIMITER.fullmatch(first[0])):
         delimiters, first = declared[1], first[1:]
-    samples = {each: [*_filled(Shape(each).rows(first))] for each in delimiters}
+    samples = {each: _sample(first, each) for each in delimiters}
     known = [wanted, *LIST_COLUMNS] if wanted else LIST_COLUMNS
     header = _known_header(samples, known, fewest_cells=2 if suffix == ".txt" else 1)
     if header is None and suffix == ".txt":
@@ -133,6 +133,11 @@ def _table_rows(
             )
         if row != names:  # tables that were joined repeat their header
             yield row[column] if column < len(row) else None, dict(zip(names, row, strict=False))
+
+
+def _sample(lines: Sequence[str], delimiter: str) -> Cells:
+    """Splits a table's first lines at a delimiter. Of too wide a row, just enough is kept to refuse it."""
+    return [*_filled(row[: MAX_LIST_COLUMNS + 1] for row in Shape(delimiter).rows(lines))]
 
 
 def _filled(rows: Iterable[list[str]]) -> Iterator[list[str]]:
