@@ -54,7 +54,7 @@ class Levels(NamedTuple):
 
 def levels_of(image: npt.NDArray[Any], is_void: npt.NDArray[np.bool_] | None = None) -> Levels:
     """Measures an image without its void pixels [H, W], and without zeros, with which images are often padded."""
-    is_zero = ~np.atleast_3d(image).any(2)
+    is_zero = np.asarray(~np.atleast_3d(image).any(2))
     values = values_of(image, is_zero if is_void is None else is_zero | is_void)
     step = -(-max(image.shape[:2]) // DETAIL_SIDE_PX)
     grey = np.nan_to_num(np.atleast_3d(image)[::step, ::step].astype(np.float32)).clip(*values[1:]).mean(2)
