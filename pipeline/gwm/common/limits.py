@@ -8,6 +8,11 @@ KIB, MIB, GIB = 2**10, 2**20, 2**30
 
 # Videos and images
 
+MAX_VIDEO_FRAMES = 10_000_000
+"""The most frames of a video, which are nearly four days at 30 a second. A job keeps a record of each in memory."""
+MAX_VIDEO_ASPECT = 32
+"""The largest ratio of a video's longer side to its shorter one."""
+
 # Folders, patterns and archives
 
 MAX_FOLDER_DEPTH = 200

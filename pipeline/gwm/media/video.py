@@ -22,7 +22,7 @@ from gwm.inputs.image_files import look_at_image, value_range_here
 from gwm.inputs.kinds import Source, member_at
 from gwm.inputs.tiff import is_tiff
 from gwm.io import storage
-from gwm.media.ffmpeg.index import PLAIN, Look, VideoIndex, first_look, numbered, probe_file
+from gwm.media.ffmpeg.index import PLAIN, Look, VideoIndex, check_limits, first_look, numbered, probe_file
 from gwm.media.ffmpeg.pixels import upright
 from gwm.media.ffmpeg.streams import Reader, SeekPoint, errors_of, open_stream
 from gwm.media.stacks import Stack
@@ -40,6 +40,8 @@ FAR_FRAMES = 16
 """The decoder seeks only to keyframes more than this many frames ahead. For nearer ones, decoding on is as fast."""
 HELD_FRAMES = 16
 """Number of frames that a clip keeps for the next one, which may begin with them."""
+WIDEST_FULL_ASPECT = 4
+"""Frames up to this ratio of sides get the shorter side that is asked for. RAFT's memory is quadratic in area."""
 
 
 class MissingFramesError(UnitError):
@@ -50,7 +52,10 @@ class MissingFramesError(UnitError):
 
 
 def probe(source: Source) -> VideoIndex:
-    """Returns the frame index of a video file, TIFF stack or frame folder. Raises UnitError if it is unreadable."""
+    """Returns the frame index of a video file, TIFF stack or frame folder. Raises UnitError if it is unreadable.
+
+    Every command reads a video through its index, so this is where it must keep its limits.
+    """
     if source.span_s is not None:
         if not source.span_s[0] < source.span_s[1]:
             raise UnitError(
@@ -63,8 +68,12 @@ def probe(source: Source) -> VideoIndex:
                 f"{source.name} begins after its video's last frame, at {last_s:.3f} s: clips are in seconds"
             )
         return index
-    if source.kind == "frames":
-        return _probe_folder(source)
+    index = _probe_folder(source) if source.kind == "frames" else _probe_video(source)
+    check_limits(source.name, len(index.pts), index.height_px, index.width_px)
+    return index
+
+
+def _probe_video(source: Source) -> VideoIndex:
     with errors_of(source.url), open_input(source.url) as file:
         if is_tiff(file):
             with closing(Stack(source.url, file)) as stack:
@@ -108,9 +117,13 @@ def fitted_size(
 ) -> tuple[int, int]:
     """Returns the target height and width. A missing side follows the source's aspect ratio, rounded to even.
 
-    If neither is given, `short_side_px` sets the shorter side; without that too, the source's size is returned.
+    If neither is given, `short_side_px` sets the shorter side; without that too, the source's size is returned. A
+    source beyond WIDEST_FULL_ASPECT gets a shorter side than that, so that its area grows no further.
     """
     if height_px is None and width_px is None:
+        aspect = max(source_height_px, source_width_px) / min(source_height_px, source_width_px)
+        if short_side_px is not None and aspect > WIDEST_FULL_ASPECT:
+            short_side_px = max(2, 2 * round(short_side_px * math.sqrt(WIDEST_FULL_ASPECT / aspect) / 2))
         is_upright = source_height_px > source_width_px
         height_px, width_px = (None, short_side_px) if is_upright else (short_side_px, None)
     if height_px is not None and width_px is not None:

@@ -346,6 +346,7 @@ def test_fitted_size():
     expected = [(480, 854), (240, 428), (242, 432), (240, 432), (100, 31), (240, 428), (100, 178)]
     assert [fitted_size(480, 854, *size) for size in wanted] == expected
     assert fitted_size(854, 480, None, None, 240) == (428, 240)  # a portrait video is as large
+    assert fitted_size(64, 1024, None, None, 240) == (120, 1920)  # the area of 240 x 960
 
 
 def test_memory_is_bounded_by_the_clip(make_video):

@@ -21,6 +21,7 @@ from av.video.reformatter import ColorTrc
 from av.video.stream import VideoStream
 
 from gwm.common.errors import UnitError
+from gwm.common.limits import MAX_VIDEO_ASPECT, MAX_VIDEO_FRAMES
 from gwm.config import FrameSelection
 from gwm.inputs.sandbox import allow_more_time
 from gwm.media.ffmpeg import streams
@@ -186,6 +187,19 @@ def kept_frames(pts_s: npt.NDArray[np.float64], *, stride: int, fps: float | Non
     return np.flatnonzero(np.diff(tick, prepend=tick[0] - 1)).astype(np.int64)
 
 
+def check_limits(name: str, num_frames: int, height_px: int, width_px: int) -> None:
+    """Raises UnitError if a video is too long or too thin."""
+    if num_frames > MAX_VIDEO_FRAMES:
+        raise UnitError(
+            f"{name} has {num_frames:,} frames, and gwm reads at most {MAX_VIDEO_FRAMES:,}: split it"
+        )
+    if max(height_px, width_px) > MAX_VIDEO_ASPECT * min(height_px, width_px):
+        raise UnitError(
+            f"{name} has frames of {width_px} x {height_px} pixels, and a video's side may be at most "
+            f"{MAX_VIDEO_ASPECT} times as long as the other"
+        )
+
+
 def first_look(url: str, name: str, file: BinaryIO) -> VideoIndex:
     """Returns an index without frames, with only the size and display properties of a video's first frame."""
     with open_stream(url, file) as (container, stream):
@@ -202,6 +216,7 @@ def probe_file(url: str, name: str, file: BinaryIO, *, has_value_range: bool) ->
     """The index of an open video file."""
     with open_stream(url, file) as (container, stream):
         index = _index_like(first := _first_frame(name, container, stream), stream)
+        check_limits(name, len(stream.index_entries), index.height_px, index.width_px)  # before all is read
         has_pts = _has_pts(stream)
         is_other_stream = stream.index != streams.video_streams(container)[0].index
         kind, may_reorder = container.format.name, stream.codec_context.has_b_frames
