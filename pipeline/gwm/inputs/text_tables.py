@@ -109,21 +109,15 @@ def _table_rows(
     if first and (declared := DECLARED_DELIMITER.fullmatch(first[0])):
         delimiters, first = declared[1], first[1:]
     samples = {each: _sample(first, each) for each in delimiters}
-    known = [wanted, *LIST_COLUMNS] if wanted else LIST_COLUMNS
-    header = _known_header(samples, known, fewest_cells=2 if suffix == ".txt" else 1)
-    if header is None and suffix == ".txt":
+    if (layout := _layout(samples, suffix, wanted)) is None:
         yield from ((line, {}) for line in chain(first, others))
         return
-    usual = delimiters[0] if suffix == ".tsv" else _even_delimiter(samples)
-    delimiter = header[0] if header else usual
-    sample = samples[delimiter]
-    if not sample:
-        return
-    num_above = header[1] if header else _other_header(sample) or int(wanted is not None)
-    names, sample = sample[num_above - 1] if num_above else [], sample[num_above:]
+    delimiter, num_above = layout
+    names = samples[delimiter][num_above - 1] if num_above else []
+    sample = samples[delimiter][num_above:]
     width = len(names) or _usual_width(sample)[0]
-    check_width(max([width, *map(len, () if names else sample)]))
-    column = chosen_column(names, sample, wanted)
+    check_width(len(names) or max(map(len, sample), default=0))
+    column = chosen_column(names, sample, wanted if names else None)
     shape = Shape(delimiter, width, column if column < width and _has_files(sample, column) else None)
     for row in islice(_filled(shape.rows(chain(first, others))), num_above, None):
         if names and any(row[width:]):
@@ -133,6 +127,18 @@ def _table_rows(
             )
         if row != names:  # tables that were joined repeat their header
             yield row[column] if column < len(row) else None, dict(zip(names, row, strict=False))
+
+
+def _layout(samples: Mapping[str, Cells], suffix: str, wanted: str | None) -> tuple[str, int] | None:
+    """Returns a table's delimiter, and the 1-based number of its header or 0. Returns None for plain lines."""
+    known = [wanted, *LIST_COLUMNS] if wanted else LIST_COLUMNS
+    if found := _known_header(samples, known, fewest_cells=2 if suffix == ".txt" else 1):
+        return found
+    delimiter = next(iter(samples)) if suffix == ".tsv" else _even_delimiter(samples)
+    if suffix == ".txt":
+        return None
+    has_header = wanted is not None and bool(samples[delimiter])  # only a header can name a wanted column
+    return delimiter, _other_header(samples[delimiter]) or int(has_header)
 
 
 def _sample(lines: Sequence[str], delimiter: str) -> Cells:
