@@ -26,7 +26,8 @@ from common import DATA, EARLIER, LONG, frames_of, measured, recording, report, 
 
 from gwm.extras.demo.scenes import write_video
 from gwm.extras.evaluate.metrics import jaccard
-from gwm.formats.masks import MaskRow, decode_mask, mask_rows
+from gwm.formats.masks import MaskRow, mask_rows
+from gwm.formats.rle import decode_mask
 
 TUNING = ("badminton", "canoe", "sbi-caviar1", "sbi-cavignal", "sbi-highwayii", "sbi-humanbody2")
 OTHERS = ("highway", "sbi-candela")

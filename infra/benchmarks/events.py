@@ -28,7 +28,8 @@ from gwm.extras.export.export import export
 from gwm.extras.export.times import arrow_table
 from gwm.formats.dataset import Dataset, unit_id
 from gwm.formats.manifest import input_key, shard_metadata, write_part
-from gwm.formats.masks import MaskRow, encode_mask, mask_table, with_times_and_boxes
+from gwm.formats.masks import MaskRow, mask_table, with_times_and_boxes
+from gwm.formats.rle import encode_mask
 from gwm.formats.validation import Checks
 from gwm.inputs.kinds import Source
 from gwm.media.video import probe

@@ -24,7 +24,7 @@ from quality import cache_calls, features_of, gwm
 
 from gwm.extras.evaluate.metrics import boundary_f, jaccard
 from gwm.extras.review.review import ReviewConfig, open_session
-from gwm.formats.masks import decode_mask
+from gwm.formats.rle import decode_mask
 from gwm_model.networks.backbone import Backbone
 
 SETS = ("polyps", "wounds", "defects", "camouflage", "cells", "ECSSD")

@@ -16,7 +16,8 @@ from gwm.common.fingerprint import result_values
 from gwm.config import SegmentConfig
 from gwm.formats import manifest
 from gwm.formats.dataset import Dataset, unit_id
-from gwm.formats.masks import MaskRow, encode_mask, mask_table, with_times_and_boxes
+from gwm.formats.masks import MaskRow, mask_table, with_times_and_boxes
+from gwm.formats.rle import encode_mask
 from gwm.inputs.checksums import checksum_of_bytes
 from gwm.inputs.sources import find_images
 

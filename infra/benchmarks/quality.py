@@ -31,7 +31,7 @@ from gwm.cli.main import main as run_gwm
 from gwm.config import TrainConfig
 from gwm.extras.evaluate.metrics import boundary_f, jaccard
 from gwm.formats.flow_reader import open_flow_dataset
-from gwm.formats.masks import decode_mask
+from gwm.formats.rle import decode_mask
 from gwm_model.config import RAFT_VARIABLE
 from gwm_model.flow.estimator import FlowEstimator
 from gwm_model.networks import int8

@@ -27,8 +27,8 @@ from gwm.engine.job import Job
 from gwm.engine.ray_start import start_ray
 from gwm.engine.stage import Stage
 from gwm.formats.input_index import Manifest
-from gwm.formats.masks import encode_mask
 from gwm.formats.model import Model, open_object_finder
+from gwm.formats.rle import encode_mask
 from gwm.masks.job import stages_of
 from gwm.resume.to_do import JobInputs
 from gwm_model import save_segmenter

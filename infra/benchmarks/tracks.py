@@ -20,7 +20,7 @@ import numpy as np
 import pyarrow.parquet as pq
 from common import DATA, LONG, frames_of, measured, recording, report, rounded
 
-from gwm.formats.masks import decode_mask
+from gwm.formats.rle import decode_mask
 
 TARGETS = {"tune": 55, "test": 48, "pets09-s2l1": 54, "flies-three": 35.1, "zebrafish-larvae": 42.3}
 TARGETS |= {"tud-stadtmitte": 27.7, "tud-campus": 37.8}

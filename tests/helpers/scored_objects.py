@@ -7,7 +7,8 @@ import numpy as np
 
 from gwm.config import EvaluateConfig, ReportConfig
 from gwm.extras.evaluate.evaluate import evaluate
-from gwm.formats.masks import MaskRow, encode_mask
+from gwm.formats.masks import MaskRow
+from gwm.formats.rle import encode_mask
 
 Box = tuple[int, int, int, int]
 SIZE = HEIGHT, WIDTH = 80, 100

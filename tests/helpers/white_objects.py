@@ -8,7 +8,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from gwm.cli.main import main
-from gwm.formats.masks import decode_mask
+from gwm.formats.rle import decode_mask
 
 SIZE = 48, 64
 SCENERY = cv2.resize(np.random.default_rng(0).integers(30, 130, (6, 8, 3), np.uint8), SIZE[::-1])

@@ -11,7 +11,8 @@ from gwm.common.fingerprint import result_values
 from gwm.config import ExportConfig, SegmentConfig
 from gwm.extras.export.export import export
 from gwm.formats.dataset import Dataset
-from gwm.formats.masks import MaskRow, encode_mask, mask_table, with_times_and_boxes
+from gwm.formats.masks import MaskRow, mask_table, with_times_and_boxes
+from gwm.formats.rle import encode_mask
 
 SIZE = 40, 60
 NEAR, FAR = (5, 5, 20, 10), (40, 20, 8, 15)

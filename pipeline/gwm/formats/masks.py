@@ -27,9 +27,7 @@ from gwm.formats.objects import (
     with_box_column,
 )
 from gwm.formats.record import MASK_METHOD
-from gwm.formats.rle import decode_mask as decode_mask
-from gwm.formats.rle import encode_mask as encode_mask
-from gwm.formats.rle import tight_box
+from gwm.formats.rle import encode_mask, tight_box
 from gwm.inputs.columns import KEY, column_of
 from gwm.inputs.files import is_nameless, shown
 from gwm.inputs.kinds import TIFF_SUFFIXES, VIDEO_SUFFIXES, Member, Source, is_web, member_at, suffix_of

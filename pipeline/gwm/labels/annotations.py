@@ -20,7 +20,7 @@ from pycocotools import mask as coco
 
 from gwm.common.errors import UnitError
 from gwm.common.limits import MAX_EXAMPLES, MAX_JSON_LABELS_BYTES, MAX_TEXT_LABELS_BYTES
-from gwm.formats.masks import decode_mask, encode_mask
+from gwm.formats.rle import decode_mask, encode_mask
 from gwm.io import storage
 from gwm.labels.label_files.coco import CocoAnnotation, CocoFile, CocoImage, Polygons, Runs, packed
 from gwm.labels.label_files.entries import LabelError, check_num_objects, errors_of, label_name

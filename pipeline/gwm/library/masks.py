@@ -13,10 +13,10 @@ import pyarrow as pa
 from gwm.cli.unfinished import wait_for_output
 from gwm.common.errors import GwmError
 from gwm.formats.dataset import Dataset, own_column
-from gwm.formats.masks import MaskRow, decode_mask, mask_rows, readable_mask
+from gwm.formats.masks import MaskRow, mask_rows, readable_mask
 from gwm.formats.migrate import with_untracked_objects
 from gwm.formats.objects import OBJECT_COLUMNS
-from gwm.formats.rle import decode_in_box
+from gwm.formats.rle import decode_in_box, decode_mask
 from gwm.io.listing import in_order
 from gwm.library.shards import BLOCK_BYTES, chosen_columns, lazy_dataset, tensor_column
 from gwm.library.source_images import SourceImages

@@ -14,10 +14,10 @@ from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.resources import torch_device
 from gwm.formats.camera_networks import CameraNetwork, CameraNetworks
-from gwm.formats.masks import MaskRow, encode_mask, frame_path, instance_columns, mask_columns
+from gwm.formats.masks import MaskRow, frame_path, instance_columns, mask_columns
 from gwm.formats.model import Model, is_fallback, open_camera_network, open_predictor, read_cached_logits
 from gwm.formats.objects import without_ids
-from gwm.formats.rle import encode_labels
+from gwm.formats.rle import encode_labels, encode_mask
 from gwm.io import storage
 from gwm.masks.camera_masks import camera_rows
 from gwm.masks.chunks import (

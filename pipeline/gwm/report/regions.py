@@ -9,8 +9,8 @@ import numpy as np
 
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import SegmentConfig
-from gwm.formats.masks import encode_mask
 from gwm.formats.model import Model
+from gwm.formats.rle import encode_mask
 from gwm.report.page import Sample
 from gwm_model.config import RefineConfig
 from gwm_model.images import anchor_positions, resize_map

@@ -13,7 +13,7 @@ from gwm.common.console import printable, say_once
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
 from gwm.common.limits import MAX_CORNERS
 from gwm.config import DecodeLimits
-from gwm.formats.masks import decode_mask, encode_mask
+from gwm.formats.rle import decode_mask, encode_mask
 from gwm.inputs.kinds import IMAGE_SUFFIXES, SIDE_FILES, suffix_of
 from gwm.inputs.legacy_names import escaped
 from gwm.inputs.sandbox import sandboxed

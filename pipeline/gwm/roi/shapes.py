@@ -9,7 +9,7 @@ import cv2
 import numpy as np
 
 from gwm.common.limits import MAX_REGION_OUTLINE_PX
-from gwm.formats.masks import decode_mask
+from gwm.formats.rle import decode_mask
 from gwm.labels.annotations import filled
 from gwm.media.ffmpeg.index import Look
 from gwm.media.images import Mask

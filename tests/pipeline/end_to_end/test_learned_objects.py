@@ -28,9 +28,9 @@ from gwm.extras.demo.scenes import render_scene, write_video
 from gwm.extras.evaluate.validation_images import ValidationImages
 from gwm.extras.export.export import export
 from gwm.formats.instance_record import UNCHECKED
-from gwm.formats.masks import encode_mask
 from gwm.formats.model import Model
 from gwm.formats.record import read_record
+from gwm.formats.rle import encode_mask
 from gwm.tracking.mlflow_models import _save
 from gwm.tracking.registered_model import copy_segmenter
 from gwm.training import instances

@@ -19,7 +19,7 @@ from gwm.cli.main import main
 from gwm.config import ServeConfig
 from gwm.extras.serve.serve import make_app
 from gwm.extras.serve.served_model import _load_pyfunc
-from gwm.formats.masks import encode_mask
+from gwm.formats.rle import encode_mask
 from tests.helpers.few_workers import WORDS
 
 pytestmark = pytest.mark.xdist_group("photo_model")  # one process makes the fixtures

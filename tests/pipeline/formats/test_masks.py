@@ -7,16 +7,8 @@ import pytest
 from pycocotools import mask as coco
 
 from gwm.config import DecodeLimits
-from gwm.formats.masks import (
-    Inputs,
-    MaskRow,
-    decode_mask,
-    encode_mask,
-    instance_columns,
-    mask_rows,
-    mask_table,
-)
-from gwm.formats.rle import encode_box, encode_boxes, is_empty
+from gwm.formats.masks import Inputs, MaskRow, instance_columns, mask_rows, mask_table
+from gwm.formats.rle import decode_mask, encode_box, encode_boxes, encode_mask, is_empty
 from gwm_model import Prediction
 from gwm_model.images import decode_image
 from gwm_model.postprocessing.components import separate_objects

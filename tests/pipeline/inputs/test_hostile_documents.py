@@ -27,8 +27,9 @@ from gwm.extras.evaluate.predictions import find_predictions, read_predictions
 from gwm.flow.estimate_flow import load_estimator
 from gwm.formats.dataset import Dataset
 from gwm.formats.flow_reader import open_flow_dataset
-from gwm.formats.masks import MaskRow, encode_mask, mask_table
+from gwm.formats.masks import MaskRow, mask_table
 from gwm.formats.model import Model
+from gwm.formats.rle import encode_mask
 from gwm.inputs.sources import find_videos
 
 LIMITS = DecodeLimits(max_bytes=2**28)

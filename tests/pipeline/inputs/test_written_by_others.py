@@ -17,7 +17,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from gwm.formats.dataset import Dataset
-from gwm.formats.masks import decode_mask
+from gwm.formats.rle import decode_mask
 from gwm.io import storage
 from tests.helpers.web_server import web_server
 

@@ -9,7 +9,8 @@ import pytest
 from pycocotools import mask as coco
 
 from gwm.formats.dataset import Dataset
-from gwm.formats.masks import MaskRow, decode_mask
+from gwm.formats.masks import MaskRow
+from gwm.formats.rle import decode_mask
 
 
 def objects_of(row: MaskRow) -> list[np.ndarray]:

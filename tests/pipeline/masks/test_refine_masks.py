@@ -10,8 +10,7 @@ from pycocotools import mask as coco
 from gwm.common import torch_setup
 from gwm.common.placement import SegmentPlacement, StagePlacement
 from gwm.extras.demo.scenes import render_scene
-from gwm.formats.masks import encode_mask
-from gwm.formats.rle import encode_labels
+from gwm.formats.rle import encode_labels, encode_mask
 from gwm.masks.chunks import MaskedChunk, PredictedChunk
 from gwm.masks.job import stages_of
 from gwm.masks.load_chunk import LoadChunk

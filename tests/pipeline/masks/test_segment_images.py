@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from gwm.config import SegmentConfig
-from gwm.formats.masks import decode_mask, encode_mask
+from gwm.formats.rle import decode_mask, encode_mask
 from gwm.masks.inference import object_masks
 from gwm.masks.load_chunk import LoadChunk
 from gwm.masks.segment_images import SegmentImages

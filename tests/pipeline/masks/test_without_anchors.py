@@ -13,8 +13,8 @@ import torch
 from gwm.common import torch_setup
 from gwm.config import EvaluateConfig
 from gwm.extras.demo.scenes import render_scene, write_davis_layout, write_video
-from gwm.formats.masks import decode_mask
 from gwm.formats.model import Model
+from gwm.formats.rle import decode_mask
 from gwm.masks.load_chunk import LoadChunk
 from gwm.masks.segment_images import SegmentImages
 from gwm.media.frames import FrameList

@@ -4,7 +4,7 @@ import cv2
 import numpy as np
 
 from gwm.formats.dataset import Dataset
-from gwm.formats.masks import decode_mask
+from gwm.formats.rle import decode_mask
 
 
 def fill(folder, make_video):

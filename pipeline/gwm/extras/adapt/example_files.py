@@ -15,8 +15,8 @@ from gwm.common.console import say_once
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
 from gwm.common.limits import MAX_EXAMPLES
 from gwm.config import AdaptConfig, DecodeLimits, SegmentConfig
-from gwm.formats.masks import encode_mask
 from gwm.formats.record import read_record
+from gwm.formats.rle import encode_mask
 from gwm.inputs.kinds import IMAGE_SUFFIXES, suffix_of
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage

@@ -10,7 +10,7 @@ from gwm.common.console import printable, say_once
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
 from gwm.config import DecodeLimits, FrameSelection
 from gwm.extras.adapt.example_files import MASK_MARK, is_empty
-from gwm.formats.masks import decode_mask
+from gwm.formats.rle import decode_mask
 from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.sources import unpacked

@@ -22,9 +22,10 @@ from gwm.extras.evaluate.layouts import AnnotatedSequence, frame_name
 from gwm.extras.export.changes import InputChanges, find_changes
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import unit_of
-from gwm.formats.masks import decode_mask, readable_mask
+from gwm.formats.masks import readable_mask
 from gwm.formats.migrate import with_untracked_objects
 from gwm.formats.names import sequence_name
+from gwm.formats.rle import decode_mask
 from gwm.inputs.kinds import KINDS, Source, is_web, suffix_of
 from gwm.inputs.legacy_names import input_url
 from gwm.inputs.lists import name_today

@@ -12,7 +12,7 @@ from gwm.engine.stage import Stage
 from gwm.extras.evaluate.metrics import Scores, image_scores, mask_scores, truth_checks
 from gwm.extras.evaluate.plan import FramesToScore, ScoredFrames
 from gwm.extras.evaluate.predictions import Predictions, read_predictions
-from gwm.formats.masks import encode_mask
+from gwm.formats.rle import encode_mask
 from gwm.labels.mask_files import Map, read_truth
 from gwm.media.images import Mask
 from gwm.report.page import Sample

@@ -27,9 +27,10 @@ from gwm.extras.recordings.status import incomplete_videos
 from gwm.extras.recordings.students.records import pseudo_label_agreement, segmentation_method
 from gwm.extras.recordings.videos import VideoMasks, shards_by_video
 from gwm.formats.manifest import ShardEntry
-from gwm.formats.masks import MaskRow, decode_mask, mask_rows
+from gwm.formats.masks import MaskRow, mask_rows
 from gwm.formats.model import Model
 from gwm.formats.record import read_record
+from gwm.formats.rle import decode_mask
 from gwm.formats.side_files import StudentRecord
 from gwm.formats.validation import CORRECT_THEM, LEAST_AGREEMENT, Checks, read_validation
 from gwm.inputs.kinds import Source

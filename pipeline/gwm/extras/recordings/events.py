@@ -14,8 +14,9 @@ from pycocotools import mask as coco
 from gwm.config import DecodeLimits, EventsConfig
 from gwm.extras.recordings.time_of_day import StartTime
 from gwm.extras.recordings.videos import VideoMasks
-from gwm.formats.masks import encode_mask, readable_mask
+from gwm.formats.masks import readable_mask
 from gwm.formats.objects import NO_TRACK, OBJECT_COLUMNS, objects_in
+from gwm.formats.rle import encode_mask
 from gwm.inputs.sandbox import sandboxed
 from gwm.media.images import Mask
 

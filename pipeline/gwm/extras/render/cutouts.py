@@ -19,7 +19,8 @@ from PIL.PngImagePlugin import PngInfo
 
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
 from gwm.config import DecodeLimits
-from gwm.formats.masks import MaskRow, decode_mask
+from gwm.formats.masks import MaskRow
+from gwm.formats.rle import decode_mask
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
 from gwm.media.images import Mask, read_image, read_original

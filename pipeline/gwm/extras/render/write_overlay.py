@@ -42,9 +42,10 @@ from gwm.extras.render.video_writer import (
 )
 from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
-from gwm.formats.masks import MaskRow, decode_mask, mask_rows
+from gwm.formats.masks import MaskRow, mask_rows
 from gwm.formats.names import cutout_url, overlay_url
 from gwm.formats.objects import NO_TRACK, ObjectRecord
+from gwm.formats.rle import decode_mask
 from gwm.formats.side_files import OVERLAYS, side_url
 from gwm.inputs.files import with_size
 from gwm.inputs.kinds import Source

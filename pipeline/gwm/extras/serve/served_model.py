@@ -25,8 +25,9 @@ from gwm.extras.serve.single_images import (
     described_objects,
     single_image_config,
 )
-from gwm.formats.masks import MaskRow, decode_mask
+from gwm.formats.masks import MaskRow
 from gwm.formats.model import Model, open_predictor
+from gwm.formats.rle import decode_mask
 from gwm.inputs.sandbox import sandboxed
 from gwm.media.images import downscale_single
 from gwm.media.pictures import encode_mask_png

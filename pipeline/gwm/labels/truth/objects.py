@@ -13,7 +13,7 @@ from pycocotools import mask as coco
 from gwm.common.console import counted, printable
 from gwm.common.errors import GwmError, UnitError
 from gwm.common.limits import MAX_CLASSES
-from gwm.formats.masks import encode_mask
+from gwm.formats.rle import encode_mask
 from gwm.labels.annotations import Fit, mask_of_png, mask_of_runs, points_of
 from gwm.labels.label_files.entries import label_name
 from gwm.labels.truth.classes import class_key, common_spellings, with_missing_ids

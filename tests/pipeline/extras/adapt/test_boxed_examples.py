@@ -19,7 +19,7 @@ from gwm.extras.adapt.example_files import read_examples
 from gwm.extras.adapt.example_images import InputSearch
 from gwm.extras.adapt.examples import BoxedExamples, read_boxed_examples
 from gwm.formats.dataset import Dataset
-from gwm.formats.masks import decode_mask, encode_mask
+from gwm.formats.rle import decode_mask, encode_mask
 from gwm.inputs.sources import find_images
 from gwm.report.samples import varied_rows
 from gwm_model import load_segmenter

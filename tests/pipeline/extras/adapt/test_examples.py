@@ -17,7 +17,7 @@ from gwm.common.errors import GwmError
 from gwm.config import DecodeLimits
 from gwm.extras.adapt.example_files import read_example_masks
 from gwm.extras.adapt.example_images import ExampleSearch, read_example
-from gwm.formats.masks import decode_mask
+from gwm.formats.rle import decode_mask
 from gwm.inputs.sources import find_images
 from gwm.io import storage
 from gwm.media.pictures import encode_mask_png, encode_png

@@ -17,7 +17,8 @@ from gwm.config import DecodeLimits, EvaluateConfig, SegmentConfig
 from gwm.extras.evaluate.objects.scores import ComparedImage, compare, object_scores
 from gwm.extras.evaluate.objects.truth import with_images
 from gwm.formats.dataset import Dataset
-from gwm.formats.masks import MaskRow, encode_mask, mask_table
+from gwm.formats.masks import MaskRow, mask_table
+from gwm.formats.rle import encode_mask
 from gwm.labels.truth.objects import ImageObjects, TrueObject
 from tests.helpers.annotated_images import PATCH, write
 from tests.helpers.label_layouts import (

@@ -10,7 +10,8 @@ from gwm.config import DecodeLimits, SegmentConfig
 from gwm.extras.evaluate.layouts import AnnotatedSequence
 from gwm.extras.evaluate.predictions import find_predictions, read_predictions
 from gwm.formats.dataset import Dataset
-from gwm.formats.masks import MaskRow, encode_mask, mask_table
+from gwm.formats.masks import MaskRow, mask_table
+from gwm.formats.rle import encode_mask
 
 LIMITS = DecodeLimits()
 

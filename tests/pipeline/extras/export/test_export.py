@@ -27,7 +27,8 @@ from gwm.extras.export.export import MASK_FORMATS, export
 from gwm.flow.flow_files import read_flow_file
 from gwm.formats.dataset import Dataset
 from gwm.formats.flow_record import flow_column, has_flow_column
-from gwm.formats.masks import MaskRow, decode_mask, encode_mask, mask_table
+from gwm.formats.masks import MaskRow, mask_table
+from gwm.formats.rle import decode_mask, encode_mask
 from gwm.inputs.sources import find_images
 from gwm.io import storage
 from gwm.labels.mask_files import read_mask_file, read_truth

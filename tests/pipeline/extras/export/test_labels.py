@@ -19,8 +19,8 @@ from gwm.common.errors import GwmError
 from gwm.extras.export.objects import FINE_PIXELS, Outline, cropped_mask, joined, outlines_of
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import input_key, shard_metadata
-from gwm.formats.masks import encode_mask
 from gwm.formats.objects import ObjectRecord
+from gwm.formats.rle import encode_mask
 from tests.helpers.written_masks import FAR, NEAR, SIZE, Masks, drawn, row_of
 
 ODD_NAME = 'Kühe & <"Kälber">\n\x01 100%.png'

@@ -16,7 +16,8 @@ from gwm.common.fingerprint import result_values
 from gwm.config import ExportConfig, SegmentConfig
 from gwm.extras.export.export import export
 from gwm.formats.dataset import Dataset
-from gwm.formats.masks import MaskRow, encode_mask, mask_table
+from gwm.formats.masks import MaskRow, mask_table
+from gwm.formats.rle import encode_mask
 from tests.helpers.paths import PROJECT
 
 SCRIPT = PROJECT / "infra" / "examples" / "track_with_sam2.py"

@@ -25,8 +25,8 @@ from gwm.extras.adapt import plan, steps
 from gwm.extras.demo.scenes import write_video
 from gwm.extras.recordings import check
 from gwm.extras.recordings.students.stages import Segment
-from gwm.formats.masks import decode_mask, encode_mask
 from gwm.formats.model import fresh_segmenter
+from gwm.formats.rle import decode_mask, encode_mask
 from gwm.masks.camera_masks import enlarged_mask_columns
 from gwm.media import sizes
 from gwm.resume.verify import verify

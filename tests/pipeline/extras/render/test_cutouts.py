@@ -14,7 +14,7 @@ from gwm.common.errors import GwmError
 from gwm.config import DecodeLimits, ExportConfig
 from gwm.extras.export.export import export
 from gwm.extras.render.write_overlay import WriteOverlay
-from gwm.formats.masks import decode_mask
+from gwm.formats.rle import decode_mask
 from gwm.inputs.sources import find_images
 from gwm.media.frames import FrameList
 from gwm_model.extras.cutouts import cut_out

@@ -9,8 +9,9 @@ import pytest
 
 from gwm.extras.render.write_overlay import FRAMES_AT_ONCE, WriteOverlay, draw_mask
 from gwm.formats.dataset import Dataset
-from gwm.formats.masks import MaskRow, encode_mask
+from gwm.formats.masks import MaskRow
 from gwm.formats.names import file_url
+from gwm.formats.rle import encode_mask
 from gwm.inputs.sources import find_images
 from gwm.io import storage
 from gwm.media.pictures import OBJECT_COLOUR, voc_palette

@@ -10,7 +10,7 @@ import pytest
 
 import gwm
 from gwm.common.errors import GwmError
-from gwm.formats.masks import decode_mask
+from gwm.formats.rle import decode_mask
 from tests.helpers.guide_blocks import BLOCKS
 from tests.helpers.paths import TESTS
 

@@ -21,7 +21,8 @@ import gwm
 from gwm.extras.demo.scenes import render_scene
 from gwm.extras.evaluate.metrics import jaccard
 from gwm.formats.dataset import Dataset
-from gwm.formats.masks import decode_mask, mask_rows
+from gwm.formats.masks import mask_rows
+from gwm.formats.rle import decode_mask
 from gwm_model.config import BackboneConfig
 from gwm_model.networks.backbone import load_backbone
 from gwm_model.networks.general import general_probe

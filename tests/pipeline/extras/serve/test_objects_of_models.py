@@ -20,7 +20,7 @@ from gwm.config import EvaluateConfig, ReportConfig, TrainConfig
 from gwm.extras.evaluate import validation_images
 from gwm.extras.evaluate.evaluate import evaluate
 from gwm.extras.serve.served_model import _load_pyfunc
-from gwm.formats.masks import encode_mask
+from gwm.formats.rle import encode_mask
 from gwm.report.training import no_gain_warning, write_training_report
 from gwm.tracking.mlflow_models import _save
 from gwm_model import Segmenter, save_segmenter

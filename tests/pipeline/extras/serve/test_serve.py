@@ -15,7 +15,7 @@ from gwm.cli.main import main
 from gwm.common.errors import FAILED
 from gwm.config import ServeConfig
 from gwm.extras.serve.serve import make_app
-from gwm.formats.masks import decode_mask
+from gwm.formats.rle import decode_mask
 
 LIMITS = {"max_bytes": 100_000, "max_requests": 3, "timeout_s": 600}
 Client = TestClient[Any, Any]

@@ -21,8 +21,9 @@ from gwm.extras.evaluate.layouts import read_layout
 from gwm.extras.evaluate.plan import plan_scores
 from gwm.extras.evaluate.score_model import ScoreModel
 from gwm.extras.serve.served_model import _load_pyfunc
-from gwm.formats.masks import MaskRow, decode_mask, encode_mask
+from gwm.formats.masks import MaskRow
 from gwm.formats.model import Model
+from gwm.formats.rle import decode_mask, encode_mask
 from gwm.tracking.mlflow_models import REQUIREMENTS, served_values
 from gwm_model.config import BackboneConfig, RefineConfig, SegmenterConfig
 from gwm_model.networks.segmenter import build_segmenter

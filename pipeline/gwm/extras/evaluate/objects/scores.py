@@ -9,8 +9,9 @@ from PIL import UnidentifiedImageError
 
 from gwm.common.errors import UnitError, as_gwm_error
 from gwm.config import DecodeLimits
-from gwm.formats.masks import MaskRow, decode_mask
+from gwm.formats.masks import MaskRow
 from gwm.formats.objects import ObjectList, ObjectRecord
+from gwm.formats.rle import decode_mask
 from gwm.inputs.sandbox import sandboxed
 from gwm.labels.truth.files import checked_runs
 from gwm.labels.truth.objects import ImageObjects, TrueObject, in_pixels, object_runs

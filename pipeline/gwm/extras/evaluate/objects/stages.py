@@ -11,9 +11,10 @@ from gwm.engine.stage import Stage
 from gwm.extras.evaluate.objects.scores import ComparedImage, all_missed, compare
 from gwm.extras.evaluate.predictions import Place, Predictions, read_predictions, shard_rows
 from gwm.extras.evaluate.score_sequence import ScoreSequence
-from gwm.formats.masks import MaskRow, encode_mask, instance_columns, mask_columns
+from gwm.formats.masks import MaskRow, instance_columns, mask_columns
 from gwm.formats.model import open_predictor
 from gwm.formats.objects import columns_to_read, field_name
+from gwm.formats.rle import encode_mask
 from gwm.labels.truth.objects import ImageObjects
 from gwm.masks.load_chunk import load_stills
 from gwm.media.frames import FrameList
