@@ -85,9 +85,8 @@ def submit(
     client = job_client(address)
     if not config.tracking.uri and TRACKING_VARIABLE not in variables:
         variables |= _tracking_of_shell(config.output)
-    text = as_yaml(
-        config, without=left_out(command, config, path, words)
-    )  # the job takes these from its output
+    # The job takes the options that were left out from its output.
+    text = as_yaml(config, without=left_out(command, config, path, words))
     with job_errors(str(address)):
         job_id = _start(client, command, config, text, variables)
         inform(

@@ -113,9 +113,8 @@ class JobMark:
         listed = job_states.recorded_states(self.output)
         if not any(job.has_begun for job in listed):
             for job in self._older:
-                listed.append(
-                    job_states.write_state(self.output, replace(job, inputs=job.inputs or inputs)).outline
-                )
+                written = job_states.write_state(self.output, replace(job, inputs=job.inputs or inputs))
+                listed.append(written.outline)
         return listed
 
     def record_unfinished(self, urls: list[str]) -> None:
@@ -142,9 +141,8 @@ class JobMark:
         if not self._job.has_begun:
             self._withdraw()
             return
-        if (
-            self._replaced and not self._shows_progress
-        ):  # it had nothing to do, so the counts of its last run stay
+        if self._replaced and not self._shows_progress:
+            # It had nothing to do, so the counts of its last run stay.
             last_run = self._replaced[-1]
             self._progress = lambda: last_run.progress
             self._shows_progress = last_run.state != "finished"
@@ -211,9 +209,8 @@ class JobMark:
 
     def _is_alone(self) -> bool:
         """Whether no other job has written into the output, so that nothing there could be taken for finished."""
-        return not self._older and {job.run for job in job_states.recorded_states(self.output)} == {
-            self._job.run
-        }
+        runs = {job.run for job in job_states.recorded_states(self.output)}
+        return not self._older and runs == {self._job.run}
 
     def _withdraw(self) -> None:
         with self._writing:

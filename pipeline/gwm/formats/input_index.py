@@ -199,12 +199,12 @@ class Manifest:
             )
         compared = zip(doubtful, in_order(checksum, doubtful), strict=True)
         checksums = {source: found for source, found in compared if found != UNKNOWN}
+        # If no version was recorded, as in a rebuilt manifest, nothing says that a file was written again.
         rewritten = [
             source
             for source, found in checksums.items()
             if found == self.checksum_of(source.name)
-            and doubtful[source]
-            not in (UNKNOWN, source.row_hash)  # else no earlier version of the file is known
+            and doubtful[source] not in (UNKNOWN, source.row_hash)
             and source.version != UNLISTED
         ]
         in_doubt = [*compress(rewritten, in_order(is_sampled, rewritten))]

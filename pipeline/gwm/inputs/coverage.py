@@ -22,11 +22,11 @@ def covers(spec: str, other: str, limits: DecodeLimits) -> bool:
     is_matched, own_inputs = matched_by(spec), _inputs(spec, limits)
     is_empty = True
     try:
-        for url, span_s in _inputs(other, limits) if searched_by(other) or storage.exists(other) else ():
+        exists = searched_by(other) is not None or storage.exists(other)
+        for url, span_s in _inputs(other, limits) if exists else ():
             is_empty = False
-            if (
-                not is_matched(url) or (url, span_s) not in own_inputs
-            ):  # both are sorted, so this goes on searching
+            # Both listings are sorted, so each search goes on where the last one has ended.
+            if not is_matched(url) or (url, span_s) not in own_inputs:
                 return False
     except GwmError:  # the other job may have had other permissions
         return False

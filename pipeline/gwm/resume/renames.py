@@ -18,9 +18,8 @@ def renamed_inputs(
 
     That input may have a result already, or be among the `new_inputs`. These are read only if their size fits.
     """
-    unmatched = defaultdict[tuple[int, str], dict[int, int]](
-        dict
-    )  # by checksum and clip: the size of each name
+    # By checksum and clip: the size of each gone input, by the hash of its name.
+    unmatched = defaultdict[tuple[int, str], dict[int, int]](dict)
     for name, content in manifest.contents_of(gone):
         unmatched[content.checksum, content.clip][name] = content.size
     renamed: set[int] = set()
