@@ -23,6 +23,8 @@ MAX_BRACE_NAMES = 1_000_000
 """The most names to which the braces of a pattern expand."""
 MAX_SIDECAR_BYTES = 1 * MIB
 """The largest sidecar file in an archive, such as an image's JSON, that is read for `keep_columns`."""
+MAX_PARQUET_PICTURES = 2_000_000
+"""The most rows of a Parquet file that holds images or videos. Listing that many takes over a gigabyte."""
 
 # Lists
 

@@ -11,6 +11,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from gwm.common.errors import UnitError
+from gwm.common.limits import MAX_PARQUET_PICTURES
 from gwm.inputs.archives import ArchiveEntry, Index, clean_name
 from gwm.inputs.columns import KEY, kept, plain
 from gwm.inputs.headings import heading_for, headings_for
@@ -129,6 +130,8 @@ class ParquetReader:
 
         The files of a `wanted` column other than the likeliest one lie in a folder that is named after it.
         """
+        if self._starts[-1] > MAX_PARQUET_PICTURES:
+            raise UnitError(f"it has over {MAX_PARQUET_PICTURES:,} rows: split it into several files")
         column, notes = self._chosen_column(wanted)
         folder = "" if column == self.bytes_column else f"{_folder_for(column)}/"
         suffix = f".{column.lower()}"
