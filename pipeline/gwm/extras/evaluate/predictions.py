@@ -113,11 +113,11 @@ class Predictions:
                 f"{lost[0]}, whose files cannot be listed: put them back, or run gwm segment with frames=false."
             )
         pairs = zip(labels, pictures, strict=True)
-        places = [self._only([*by_picture[each]] if each else [], path) for (path, _), each in pairs]
+        found = [self._only([*by_picture[each]] if each else [], path) for (path, _), each in pairs]
         doubt = pairing.doubt(labels, pictures) if self.kind == "shards" else ""
         if doubt:
             say(f"gwm: {doubt}")
-        return Paired(places, pictures, doubt)
+        return Paired(found, pictures, doubt)
 
     def count_missing(self, places: Sequence[Place | None], names: Sequence[str]) -> int:
         """Says how many of the named images have no mask, and returns that. Raises GwmError if none has one."""

@@ -93,7 +93,7 @@ def _match(frame: _Touches, alignment: np.ndarray) -> np.ndarray:
     weights, is_matched = np.zeros(frame.shape), np.zeros(frame.shape, bool)
     weights[frame.places] = alignment * frame.iou
     is_matched[linear_sum_assignment(weights, maximize=True)] = True
-    return is_matched[frame.places]
+    return np.asarray(is_matched[frame.places])
 
 
 def _best_total(rows: np.ndarray, columns: np.ndarray, weights: np.ndarray) -> int:
@@ -110,4 +110,4 @@ def _best_total(rows: np.ndarray, columns: np.ndarray, weights: np.ndarray) -> i
         [[edges, sparse.identity(num_rows)], [sparse.identity(num_columns), edges.T > 0]], "csr"
     )
     matched = min_weight_full_bipartite_matching(graph, maximize=True)
-    return int(graph[matched].sum()) - num_rows - num_columns
+    return int(graph[matched].sum() - num_rows - num_columns)

@@ -86,7 +86,9 @@ def _parse_object(element: ElementTree.Element, title: str, first_pixel: int) ->
         if outlines and (not corners or len(corners) % 2):
             raise entry.error("needs x and y of each corner in 'polygon'")
     is_box = element.findtext("type") == "bounding_box"
-    polygons = [] if is_box else [outline for outline in outlines if len(outline) >= MIN_POLYGON_NUMBERS]
+    polygons: Polygons = (
+        [] if is_box else [outline for outline in outlines if len(outline) >= MIN_POLYGON_NUMBERS]
+    )
     degrees = 0.0 if polygons else entry.degrees("rotation", _rotation(element))
     return VocObject(
         element.findtext("name"), corners, polygons, is_set(element.findtext("difficult")), degrees
