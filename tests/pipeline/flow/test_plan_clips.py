@@ -128,14 +128,13 @@ def test_frames_before_a_cut_are_planned_and_the_missing_end_fails(make_video, s
     assert "lists 60 frames and only" in end.reason
 
 
-def test_a_video_in_quarantine_is_not_looked_at_until_it_is_retried(make_video, stages, tmp_path):
-    (tmp_path / "list.txt").write_text("videos/v.mp4\n")
-    config = stages.config(videos=str(tmp_path / "list.txt"))
+def test_a_video_in_quarantine_is_not_looked_at_until_it_is_retried(make_video, stages):
+    make_video("v.mp4", num_frames=1)
+    config = stages.config()
     assert [outcome.status for outcome in stages.run(config)] == ["quarantined"]
-    make_video("v.mp4", num_frames=8)
     assert [(count.status, count.num_units) for count in stages.plan(config)] == [("quarantined", 1)]
-    (clip,) = stages.plan(replace(config, retry_quarantined=True))
-    assert isinstance(clip, Clip)
+    (failure,) = stages.plan(replace(config, retry_quarantined=True))
+    assert "has 1 frame to use" in failure.reason
 
 
 @pytest.mark.parametrize(("frame_rate", "frames_per_s"), [(None, 24), (10.0, 10)])
