@@ -161,7 +161,7 @@ class Dataset:
         """Returns an index of the inputs that earlier runs processed, and adds any missing units to the manifest.
 
         Units can be missing after a kill. `retry` clears the quarantine, so that its units are tried again. Units that
-        an earlier version quarantined through no fault of their input are always retried.
+        were quarantined through no fault of their input are always retried.
         """
         if retry:
             ownership.delete_all(self.quarantine_urls(), ownership.proven)

@@ -31,6 +31,7 @@ from gwm.inputs.legacy_names import input_url
 from gwm.inputs.lists import name_today
 from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.tables import read_columns
+from gwm.inputs.web import is_signed
 from gwm.io import storage
 from gwm.labels.mask_files import Map, decode_mask_file, read_mask_file
 from gwm.labels.truth.pairing import Label, Pairing
@@ -140,8 +141,8 @@ class Predictions:
             name = name.replace("\\", "/")[: -len(".png")]
             return Source(url=storage.join(self.url, name), name=name, kind="image")
         root = self.changes and (self.changes.output.root or self.changes.spec)
-        may_be_signed = self.changes and self.changes.output.record.is_closed and "?" in place.source
-        name = name_today(place.source) if may_be_signed else place.source
+        has_signature = is_signed(f"https://{place.source}")  # only in the names of a closed output
+        name = name_today(place.source) if has_signature else place.source
         url = input_url(root if root and not is_web(root) else self.url, name)
         if frame_index is None:
             return Source(url=url, name=name, kind="image")
