@@ -85,7 +85,7 @@ def test_an_interrupted_tracking_resumes_to_the_same_bytes(monkeypatch):
     ]
     for _ in spies:
         assert segment(OBJECTS) == 130
-        assert main(["export", "masks", "tracks.csv"]) == 1
+        assert main(["export", "masks", "tracks.csv", "allow_unfinished=true"]) == 1
     for _ in range(2):
         assert segment(OBJECTS) == DONE
         assert [spy.call_count for spy in spies] == [2, 21 + 24, 21 + 40]
@@ -109,7 +109,7 @@ def test_changed_options_repeat_only_linking_and_drawing(monkeypatch):
     monkeypatch.setattr(stages, "detect", None)
     interrupt(monkeypatch, "unite_by_track_id", 34)
     assert segment(OBJECTS, "tracks.max_hidden_s=0.5") == 130
-    assert main(["export", "masks", "tracks.csv"]) == 1, "it has track IDs of both runs"
+    assert main(["export", "masks", "tracks.csv", "allow_unfinished=true"]) == 1, "it has IDs of both runs"
     assert segment(OBJECTS, "tracks.max_hidden_s=0.5", "write_files=true") == DONE
     assert track_ids() == {1, 2}
     assert Path("masks/cam.mp4").read_bytes() != marked
