@@ -1,7 +1,7 @@
 """Compares the headings of users' tables, whose case, spaces and punctuation do not matter."""
 
 import re
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from functools import lru_cache
 
 SEPARATORS = re.compile(r"[\s_()[\]-]")
@@ -13,25 +13,24 @@ def folded(heading: str) -> str:
     return SEPARATORS.sub("", heading).casefold()
 
 
-def heading_for(name: str, headings: Collection[str]) -> str | None:
-    """Returns the heading that a name means: the very same one, or else the first that is equal when `folded`."""
-    if name in headings:
-        return name
-    plain = folded(name)
-    return next((heading for heading in headings if folded(heading) == plain), None)
-
-
-def headings_for(names: Iterable[str], headings: Collection[str]) -> list[str]:
+def headings_for(names: Iterable[str], headings: Iterable[str]) -> list[str]:
     """Returns the headings that these names mean, each once, in the order of the names."""
-    found = (heading_for(name, headings) for name in names)
-    return [heading for heading in dict.fromkeys(found) if heading is not None]
+    return [*dict.fromkeys(_meant((*names,), (*headings,)).values())]
+
+
+def heading_for(name: str, headings: Iterable[str]) -> str | None:
+    """Returns the heading that a name means, if there is one."""
+    return _meant((name,), (*headings,)).get(name)
 
 
 def cells_named(names: Iterable[str], row: Mapping[str, object]) -> dict[str, object]:
     """Returns those cells of a row that the names mean, under these names."""
-    return {name: row[heading] for name, heading in _meant((*names,), (*row,))}
+    return {name: row[heading] for name, heading in _meant((*names,), (*row,)).items()}
 
 
 @lru_cache(maxsize=64)  # every row of a table asks for the same
-def _meant(names: tuple[str, ...], headings: tuple[str, ...]) -> list[tuple[str, str]]:
-    return [(name, heading) for name in names if (heading := heading_for(name, headings)) is not None]
+def _meant(names: tuple[str, ...], headings: tuple[str, ...]) -> Mapping[str, str]:
+    """Returns the heading that each name means: the very same one, or else the first that is equal when `folded`."""
+    by_folded = {folded(heading): heading for heading in reversed(headings)}
+    found = {name: name if name in headings else by_folded.get(folded(name)) for name in names}
+    return {name: heading for name, heading in found.items() if heading is not None}
