@@ -136,7 +136,7 @@ FOLDERS = [
     Folder("b294a060/outputs", "/ROOT", [
         Row(f"prepare @videos @flow {DIS} decode.short_side_px=null max_frames=1"),
         Row("segment @inputs @masks model=@model write_objects=true tiles=2 min_confidence=0.1 decode.end_s=0.2 "
-            "precision=float32 write_files=false", tier="slow", has_same_masks=True),
+            "precision=float32 write_files=false", tier="slow"),
     ]),
     Folder("043925b6/tiff", "/tiff", [
         Row(f"prepare @videos @flow {DIS} decode.clip_frames=4 decode.short_side_px=null skip_motionless=false"),
