@@ -275,9 +275,14 @@ class Manifest:
         return self._contents(is_named & (self._records["checksum"] != UNKNOWN))
 
     def contents_with(self, checksums: Collection[int], *, apart_from: Collection[int]) -> Iterator[Content]:
-        """Yields the content of the unchanged inputs that have these checksums, apart from those of some names."""
-        is_chosen = np.isin(self._records["checksum"], np.fromiter(checksums, np.uint32)) & ~self._is_changed
-        is_chosen &= ~np.isin(self._records["name"], np.fromiter(apart_from, np.uint64))
+        """Yields the content of the unchanged inputs that have these checksums, apart from some names.
+
+        Their copies in the same unit are left out too, since these were there at the same time.
+        """
+        has_checksum = np.isin(self._records["checksum"], np.fromiter(checksums, np.uint32))
+        is_named = np.isin(self._records["name"], np.fromiter(apart_from, np.uint64))
+        in_unit = self._records["holder"].astype(np.uint64) << np.uint64(32) | self._records["checksum"]
+        is_chosen = has_checksum & ~self._is_changed & ~np.isin(in_unit, in_unit[is_named])
         return (content for _, content in self._contents(is_chosen))
 
     def _contents(self, is_chosen: npt.NDArray[np.bool_]) -> Iterator[tuple[int, Content]]:

@@ -62,7 +62,7 @@ def test_counting_reads_no_shard_of_an_unshared_output_or_of_another_folder(
 ) -> None:
     monkeypatch.setattr(Dataset, "read_shard", lambda *_: pytest.fail("a shard was read"))
     Path(config.images, TRIP, "1.jpg").unlink()
-    write_photograph(Path(config.images, "trip/a.jpg"))
+    write_photograph(Path(config.images, "trip/a.jpg"), side=24)  # not the deleted one under a new name
     assert num_gone(config, config.images) == 1
     assert num_gone(config, f"{config.images}/trip") == 0
 
