@@ -22,8 +22,8 @@ from gwm.media.ffmpeg.index import PLAIN
 from gwm.roi.files import parse_polygons
 from gwm.roi.shapes import misfits
 from tests.helpers.annotated_images import write
+from tests.helpers.label_samples import COCO, COCO_BOXES, LABELME, VOC, YOLO, read_objects
 from tests.helpers.properties import ODD_WORDS, SEEDED, spliced, with_odd_value
-from tests.pipeline.labels.test_label_files import COCO, COCO_BOXES, LABELME, VOC, YOLO, read_objects
 
 BOXES = st.tuples(*[st.integers(0, 60)] * 2, *[st.integers(1, 30)] * 2)
 NAMES = st.text("aé猫<&\"':#0", min_size=1, max_size=4)

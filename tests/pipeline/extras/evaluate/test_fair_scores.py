@@ -10,11 +10,9 @@ import pytest
 from gwm.common.errors import GwmError
 from gwm.config import EvaluateConfig, ReportConfig
 from gwm.extras.evaluate.evaluate import evaluate
-from gwm.formats.masks import MaskRow
 from gwm.labels.truth.pictures import Picture, image_at
 from tests.helpers.annotated_images import write
-from tests.helpers.scored_objects import SIZE, corners, drawn, row_of, scored
-from tests.pipeline.extras.evaluate.test_objects_of_masks import write_masks
+from tests.helpers.scored_objects import SIZE, corners, drawn, scored
 
 pytestmark = pytest.mark.usefixtures("without_ray")
 
@@ -55,12 +53,9 @@ def test_a_video_without_masks_scores_0(tmp_path: Path) -> None:
     assert scored(str(masks), truth)["sequences"] == {"cat": 1, "pig": 0}
 
 
-def test_the_objects_of_a_failed_and_of_an_absent_image_are_missed(tmp_path: Path) -> None:
-    masks = write_masks(
-        tmp_path, [row_of("a.png", {BOX: 0.9}), MaskRow(source="b.png", error="it is cut off")]
-    )
-    summary = scored(masks, write_truth(tmp_path / "truth") / "boxes.json", num_samples=2)
-    assert (summary["recall"], summary["precision"], summary["missing_masks"]) == (1 / 3, 1, 2)
+def test_the_objects_of_images_without_a_mask_lower_both_aps(tmp_path: Path) -> None:
+    masks = write(tmp_path / "pngs", {"b.png": drawn(BOX)})
+    summary = scored(str(masks), write_truth(tmp_path / "truth") / "boxes.json")
     assert summary["ap"] == summary["mask_ap"] == pytest.approx(34 / 101)  # COCO samples 101 recalls
 
 

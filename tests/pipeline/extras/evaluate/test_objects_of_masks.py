@@ -235,6 +235,16 @@ def test_masks_are_perfect_against_their_own_export(format_: str, tmp_path: Path
     assert ("mask_ap" in summary) == (format_ != "yolo_boxes")
 
 
+def test_the_objects_of_a_failed_and_of_an_absent_image_are_missed(tmp_path: Path) -> None:
+    rows = [
+        row_of("a.png", dict.fromkeys(TRUE["a.png"], 0.9)),
+        MaskRow(source="b.png", error="it is cut off"),
+    ]
+    summary = scored(write_masks(tmp_path, rows), write_coco(tmp_path / "boxes.json"), num_samples=2)
+    assert (summary["recall"], summary["precision"], summary["missing_masks"]) == (3 / 5, 1, 2)
+    assert summary["ap"] == pytest.approx(61 / 101)  # COCO samples 101 recalls
+
+
 def test_ap_is_the_same_if_the_images_are_matched_in_parts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
