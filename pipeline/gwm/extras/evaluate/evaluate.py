@@ -17,7 +17,7 @@ from gwm.engine.workload import Workload
 from gwm.extras.evaluate.layouts import MOT, has_tracks, missing_sentence, read_layout
 from gwm.extras.evaluate.objects.evaluate import evaluate_objects
 from gwm.extras.evaluate.objects.truth import find_object_truth
-from gwm.extras.evaluate.own_examples import new_frames
+from gwm.extras.evaluate.own_examples import example_images, new_frames
 from gwm.extras.evaluate.plan import (
     LAYOUT,
     ScoredFrames,
@@ -64,7 +64,7 @@ def evaluate(config: EvaluateConfig) -> dict[str, Any]:
     predictions = None if config.masks is None else find_predictions(config.masks, config.decode)
     annotated = plan_scores(config, truth, predictions)
     job = evaluation_job(config, image_files(annotated), (frames.sequence for frames in annotated))
-    planned = new_frames(job.config, annotated, predictions)
+    planned = new_frames(annotated, example_images(job.config), config.data, predictions)
     titles = [title for frames in planned for title in frames.titles]
     counts = {"examples_left_out": sum(len(frames.names) for frames in annotated) - len(titles)}
     if predictions is not None:

@@ -68,12 +68,15 @@ def new_objects(
 
 
 def new_frames(
-    config: EvaluateConfig, planned: Sequence[FramesToScore], predictions: Predictions | None
+    planned: Sequence[FramesToScore],
+    examples: Mapping[str, str],
+    data: str,
+    predictions: Predictions | None = None,
 ) -> list[FramesToScore]:
-    """Returns the units of work without the frames that were examples. `config.model` must be a folder."""
+    """Returns the units of work without the frames that were examples. Raises GwmError if none is left."""
     videos = predictions.videos() if predictions else {}
     copies = (each for unit in planned for each in _copies(unit, videos))
-    are_new = _find_new_images(example_images(config), copies, config.data)
+    are_new = _find_new_images(examples, copies, data)
     if are_new is None:
         return [*planned]
     flags = iter(are_new)
@@ -97,7 +100,10 @@ def _copies(unit: FramesToScore, segmented_videos: Mapping[str, Source]) -> Iter
 
 
 def example_images(config: EvaluateConfig) -> dict[str, str]:
-    """Returns the `example_images` of the scored model, or of that of the scored masks; none if it is unknown."""
+    """Returns the `example_images` of the scored model, or of that of the scored masks; none if it is unknown.
+
+    `config.model` must be a folder.
+    """
     with suppress(GwmError):
         model = config.model
         if config.masks is not None and not config.masks.lower().endswith(".zip"):

@@ -29,6 +29,7 @@ from gwm.extras.evaluate.layouts import (
 from gwm.extras.evaluate.objects.scores import ComparedImage, compare, object_scores
 from gwm.extras.evaluate.objects.stages import AT_ONCE, ImagesToCompare, segmented
 from gwm.extras.evaluate.objects.truth import find_object_truth, with_images
+from gwm.extras.evaluate.own_examples import new_frames, new_objects
 from gwm.extras.evaluate.plan import FramesToScore, image_files, plan_scores
 from gwm.extras.evaluate.score_model import ModelScorer, ScoredFrame
 from gwm.extras.export.changes import without_log_messages
@@ -91,20 +92,40 @@ class ValidationImages:
             config = with_original_decoding(config, files, None)
         return ValidationImages(config, builtin_segmenter(), truth, planned)
 
+    @property
+    def num_images(self) -> int:
+        """The number of images to score."""
+        if isinstance(self.truth, ObjectTruth):
+            return len(self.truth.images)
+        return sum(len(unit.names) for unit in self.planned)
+
     def score(self, trained: Segmenter) -> Validated:
-        """Scores the trained and the built-in model on the validation images, as `gwm evaluate` does."""
+        """Scores the trained and the built-in model as `gwm evaluate` does, without the trained one's examples."""
+        with as_gwm_error(GwmError, "The model is written, but it is not scored"):
+            new = self._without(trained.example_images)
+        scores, samples = new._compare_with(trained)
+        counts = {"images": new.num_images, "examples_left_out": self.num_images - new.num_images}
+        return Validated(scores | counts, sorted(samples, key=lambda each: each.score or 0.0))
+
+    def _without(self, examples: Mapping[str, str]) -> "ValidationImages":
+        data = f"validation={self.config.data}"
+        if isinstance(self.truth, ObjectTruth):
+            truth, _ = new_objects(self.truth, examples, data)
+            return replace(self, truth=truth)
+        return replace(self, planned=new_frames(self.planned, examples, data))
+
+    def _compare_with(self, trained: Segmenter) -> Validated:
         finders = {
             name: ObjectFinder(segmenter=segmenter, tiles=segmenter.default_tiles)
             for name, segmenter in (("builtin", self.builtin), ("trained", trained))
         }
         if isinstance(self.truth, ObjectTruth):
-            total = len(self.truth.images)
-            scores, samples = _score_objects(self.truth, finders, self.config.decode)
-        else:
-            total = sum(len(each.names) for each in self.planned)
-            with _naming_unreadable_image(), Progress("validation", unit="images", total=total) as progress:
-                scores, samples = self._score_masks(self.truth, finders, progress)
-        return Validated({**scores, "images": total}, sorted(samples, key=lambda each: each.score or 0.0))
+            return _score_objects(self.truth, finders, self.config.decode)
+        with (
+            _naming_unreadable_image(),
+            Progress("validation", unit="images", total=self.num_images) as progress,
+        ):
+            return self._score_masks(self.truth, finders, progress)
 
     def _score_masks(
         self, truth: GroundTruth, finders: Mapping[str, ObjectFinder], progress: Progress

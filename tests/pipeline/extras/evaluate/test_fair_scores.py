@@ -9,8 +9,10 @@ import pytest
 
 from gwm.common.errors import GwmError
 from gwm.config import EvaluateConfig, ReportConfig
+from gwm.extras.evaluate import validation_images
 from gwm.extras.evaluate.evaluate import evaluate
 from gwm.labels.truth.pictures import Picture, image_at
+from gwm_model import Segmenter
 from tests.helpers.annotated_images import write
 from tests.helpers.scored_objects import SIZE, corners, drawn, scored
 
@@ -68,7 +70,7 @@ def test_a_video_without_tracks_scores_0(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("data", ["", "boxes.json"])
 def test_the_examples_of_a_model_are_left_out_under_any_name(
-    data: str, tiny_model: str, tmp_path: Path
+    data: str, tiny_model: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     truth = write_truth(tmp_path / "truth")
     model = Path(shutil.copytree(tiny_model, tmp_path / "model"))
@@ -87,6 +89,13 @@ def test_the_examples_of_a_model_are_left_out_under_any_name(
     record_examples("b.png")
     summary = evaluate(config)
     assert (summary["images" if data else "frames"], summary["examples_left_out"]) == (2, 1)
+    monkeypatch.setattr(validation_images, "builtin_segmenter", lambda: Segmenter.from_pretrained(tiny_model))
+    validation = validation_images.ValidationImages.open(config.data)
+    scores = validation.score(Segmenter.from_pretrained(model)).scores
+    assert (scores["images"], scores["examples_left_out"]) == (2, 1)
+    assert scores["trained"] == round(summary["ap50" if data else "j_mean"], 4)
     record_examples(*NAMES)
     with pytest.raises(GwmError, match="were examples of the model"):
         evaluate(config)
+    with pytest.raises(GwmError, match=r"model is written, but .* were examples of the model"):
+        validation.score(Segmenter.from_pretrained(model))
