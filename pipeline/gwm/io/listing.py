@@ -5,8 +5,10 @@ A large bucket is listed by several threads, each with a folder of its own. The 
 
 import base64
 import contextlib
+import errno
 import os
 import posixpath
+import re
 import stat
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -26,6 +28,8 @@ TEMPORARY_PREFIX = ".gwm-"
 """The name prefix of files that are still being written. Listings leave them out."""
 SEPARATOR = "\0"
 """Stands between URLs that are joined into one text, since no path has it."""
+PATH_STEP = re.compile(rb".{1,1000}/", re.DOTALL)
+"""Matches consecutive folders of a path that are short enough for any system to open in one call."""
 
 
 class File(NamedTuple):
@@ -152,11 +156,34 @@ def on_disk(folder: Path, *, is_deep: bool) -> Iterator[File]:
 def _paths_in(folder: str) -> Iterator[str]:
     """Returns the sorted paths in a folder. That of a folder ends in a slash, as does `folder`."""
     try:
-        with os.scandir(folder) as entries:  # names alone: a folder may have millions
-            names = sorted(entry.name + "/" * _is_folder(entry) for entry in entries)
+        names = _names_in(folder)  # names alone: a folder may have millions
     except (FileNotFoundError, NotADirectoryError):  # it has gone since its parent was listed
         return iter(())
     return (folder + name for name in names)
+
+
+def _names_in(folder: str) -> list[str]:
+    try:
+        with os.scandir(folder) as entries:
+            return sorted(entry.name + "/" * _is_folder(entry) for entry in entries)
+    except OSError as error:
+        if error.errno != errno.ENAMETOOLONG:
+            raise
+        return _names_past_path_limit(folder)
+
+
+def _names_past_path_limit(folder: str) -> list[str]:
+    """Lists a folder whose path is too long for the system, so that each input in it can fail under its own name.
+
+    Links are not followed, since their real paths, and so their loops, are unknown here.
+    """
+    with contextlib.ExitStack() as stack:
+        opened = None
+        for step in PATH_STEP.findall(os.fsencode(folder)):
+            opened = os.open(step, os.O_RDONLY, dir_fd=opened)
+            stack.callback(os.close, opened)
+        with os.scandir(opened) as entries:
+            return sorted(entry.name + "/" * entry.is_dir(follow_symlinks=False) for entry in entries)
 
 
 def _real_path(folder: str, real_parent: str) -> str:

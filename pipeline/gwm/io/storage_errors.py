@@ -18,7 +18,7 @@ _BY_ERRNO = {
     errno.EROFS: "Cannot write {url}: the file system is read-only.",
     errno.ENOTDIR: "Cannot use {url}: a part of the path is a file, not a folder.",
     errno.EISDIR: "Cannot use {url}: it is a folder, not a file.",
-    errno.ENAMETOOLONG: "Cannot use {url}: the name is too long.",
+    errno.ENAMETOOLONG: "Cannot use {url}: its name or its path is longer than the system allows.",
     errno.ELOOP: "There is no {url}: its link leads back to itself.",
     errno.EIO: "Cannot use {url}: its disk has an error.",
 }

@@ -61,7 +61,7 @@ def test_no_entry_ends_the_job(run_segment: Any, jpegs: list[bytes], tmp_path: P
             "http://[/a.jpg": "is not a valid address",
             "nothing://a.jpg": "unknown kind of URL",
             "Total": "there is no",
-            f"{'long' * 100}.jpg": "the name is too long",
+            f"{'long' * 100}.jpg": "longer than the system allows",
         }
         (tmp_path / "urls.txt").write_text("\n".join([*bad, *good]))
         limits = ("decode.url_timeout_s=600", f"decode.max_bytes={2**28}")
