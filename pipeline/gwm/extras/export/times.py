@@ -1,12 +1,12 @@
 """Builds the tables that say when and where objects appear in videos: `videos`, `events`, `tracks` and `objects`.
 
 An event is a span of time in which a video shows an object. A track is one object throughout a video. A zone is a
-region of the frame that the user has named. Times are seconds from a video's start, as a player shows them.
+region of the frame that the user has named. Times are seconds from a video's start, as a player shows them. They are
+null, as are speeds, for a TIFF stack that states none.
 """
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import asdict
 from functools import partial
 from typing import NamedTuple
 
@@ -26,9 +26,9 @@ from gwm.extras.export.track_rows import (
     track_sums,
     zones_at,
 )
-from gwm.extras.recordings.events import Activity, collect_activity, find_events, timecode
+from gwm.extras.recordings.events import Activity, Event, collect_activity, find_events, timecode
 from gwm.extras.recordings.status import Statuses, describe_untrusted_videos
-from gwm.extras.recordings.time_of_day import StartTime, start_times
+from gwm.extras.recordings.time_of_day import StartTime, has_seconds, start_times
 from gwm.extras.recordings.videos import VideoMasks, shards_by_video
 from gwm.extras.recordings.zones import Zones
 from gwm.formats.manifest import ShardEntry
@@ -94,6 +94,10 @@ class ExportedVideos:
                 yield video
                 progress.advance(**self.counts)
 
+    def if_timed(self, name: str, values: Row) -> Row:
+        """Returns these values, which depend on a video's frame rate, or none of them if that is unknown."""
+        return values if has_seconds(self.masks[name]) else {}
+
     def zones_of(self, video: VideoMasks) -> Mapping[str, Mask]:
         """Returns the mask of each of a video's zones, by the zone's name."""
         return self._zones.masks(video.name, video.size_px) if self._zones else {}
@@ -156,13 +160,16 @@ def _video_row(videos: ExportedVideos, name: str) -> Row:
     if activity is None:
         return row
     events = videos.events[name]
-    return {
-        **row,
+    times = {
         **_time_values(0.0, activity.length_s, videos.start_times[name]),
         "length": timecode(activity.length_s),
         "length_s": round(activity.length_s, 3),
-        "events": len(events),
         "events_s": round(sum((event.end_s - event.start_s for event in events), 0.0), 3),
+    }
+    return {
+        **row,
+        **videos.if_timed(name, times),
+        "events": len(events),
         "frames": videos.masks[name].num_frames,
         "marked_frames": activity.num_marked,
         **_track_counts(videos, videos.masks[name]),
@@ -198,11 +205,12 @@ def events_table(videos: ExportedVideos) -> Table:
     videos.counts["events"] = sum(len(events) for events in videos.events.values())
     rows = (
         {
-            **asdict(event),
-            **_time_values(event.start_s, event.end_s, videos.start_times[name]),
+            **videos.if_timed(name, _event_times(event, videos.start_times[name])),
             "video": name,
             "event": position,
-            "clearest_s": round(event.clearest_s, 3),
+            "first_frame": event.first_frame,
+            "last_frame": event.last_frame,
+            "clearest_frame": event.clearest_frame,
             "zone": event.zone or None,
             "event_id": event.number,
         }
@@ -224,6 +232,10 @@ def events_table(videos: ExportedVideos) -> Table:
     return Table(pa.schema(columns), rows)
 
 
+def _event_times(event: Event, video_start: StartTime) -> Row:
+    return {**_time_values(event.start_s, event.end_s, video_start), "clearest_s": round(event.clearest_s, 3)}
+
+
 def tracks_table(videos: ExportedVideos) -> Table:
     """Returns a table with a row for each tracked object in each frame: its box, centre of mass, area and zones."""
     config = videos.config
@@ -232,8 +244,9 @@ def tracks_table(videos: ExportedVideos) -> Table:
     def rows() -> Iterator[Row]:
         for video in videos:
             zones = videos.zones_of(video)
+            unknown = {} if has_seconds(video) else {"time_s": None}
             for row in track_rows(video, config, videos.counts, with_hidden=config.hidden):
-                yield {**row, "zone": "|".join(zones_at(row, zones)) or None}
+                yield {**row, **unknown, "zone": "|".join(zones_at(row, zones)) or None}
 
     columns = {"video": TEXT, "frame_index": INTEGER, "time_s": FLOAT, "object_id": INTEGER}
     if videos.class_names:
@@ -272,10 +285,14 @@ def objects_table(videos: ExportedVideos) -> Table:
             sums_by_track = track_sums(track_rows(video, config, videos.counts), zones)
             for sums in sums_by_track.values():
                 videos.counts["objects"] += 1
-                yield {
-                    **_object_row(sums, videos.start_times[video.name], unit),
-                    **{f"entries_{zone}": sums.passages.entries[zone] for zone in zones},
+                times = {
+                    **_object_times(sums, videos.start_times[video.name], unit),
                     **{f"seconds_{zone}": round(sums.zone_seconds[zone], 3) for zone in zones},
+                }
+                yield {
+                    **_object_row(sums, unit),
+                    **videos.if_timed(video.name, times),
+                    **{f"entries_{zone}": sums.passages.entries[zone] for zone in zones},
                 }
 
     columns = {"video": TEXT, "object_id": INTEGER}
@@ -289,23 +306,29 @@ def objects_table(videos: ExportedVideos) -> Table:
     return Table(pa.schema(columns), rows())
 
 
-def _object_row(sums: TrackSums, video_start: StartTime, unit: _LengthUnit) -> Row:
-    """Returns a track's row without the columns of zones. An object that is visible in only one frame has no speed."""
-    first_s = sums.first["time_s"]
-    last_s = sums.last["time_s"]
-    path = unit.per_px * sums.path_px
+def _object_row(sums: TrackSums, unit: _LengthUnit) -> Row:
+    """Returns a track's row without its times, its speed and the columns of zones."""
     mean_area = unit.per_px * unit.per_px * sums.total_area_px / sums.num_frames
     return {
         "video": sums.first["video"],
         "object_id": sums.first["object_id"],
         "class": sums.first["class"],
-        **_time_values(first_s, last_s + sums.last["duration_s"], video_start),
         "first_frame": sums.first["frame_index"],
         "last_frame": sums.last["frame_index"],
-        "seen_s": round(sums.visible_s, 3),
-        unit.path_column: _round_to_six_digits(path),
-        unit.speed_column: _round_to_six_digits(path / (last_s - first_s)) if last_s > first_s else None,
+        unit.path_column: _round_to_six_digits(unit.per_px * sums.path_px),
         unit.area_column: _round_to_six_digits(mean_area),
+    }
+
+
+def _object_times(sums: TrackSums, video_start: StartTime, unit: _LengthUnit) -> Row:
+    """Returns a track's times and its speed. An object that is visible in only one frame has no speed."""
+    first_s = sums.first["time_s"]
+    last_s = sums.last["time_s"]
+    path = unit.per_px * sums.path_px
+    return {
+        **_time_values(first_s, last_s + sums.last["duration_s"], video_start),
+        "seen_s": round(sums.visible_s, 3),
+        unit.speed_column: _round_to_six_digits(path / (last_s - first_s)) if last_s > first_s else None,
     }
 
 

@@ -16,6 +16,7 @@ from typing import Literal, Protocol
 from gwm.common.console import printable, say_once
 from gwm.config import ClockConfig
 from gwm.extras.recordings.file_names import FileName, parse_recording_name, without_numbers
+from gwm.inputs.kinds import TIFF_SUFFIXES, suffix_of
 from gwm.media.ffmpeg.clock import Clock
 
 ClockSource = Literal["", "container", "container_end", "name", "chapter"]
@@ -72,6 +73,11 @@ class Recording(Protocol):
     path: str
     size_px: tuple[int, int]
     clock: Clock
+
+
+def has_seconds(video: Recording) -> bool:
+    """Whether tables give a video's times. A TIFF stack that states none may span milliseconds or days."""
+    return video.clock.stamps != "none" or suffix_of(video.name) not in TIFF_SUFFIXES
 
 
 @dataclass(slots=True, kw_only=True)
@@ -209,7 +215,7 @@ def _choose_time(file: _File, name_time: datetime | None, config: ClockConfig) -
         and file.name.chapter is None
         and file.zone
         and config.time_zone != "UTC",
-        NO_STAMPS: clock.stamps == "none",
+        NO_STAMPS: clock.stamps == "none" and has_seconds(file.video),
     }
     file.warnings += [warning for warning, applies in conditions.items() if applies]
 

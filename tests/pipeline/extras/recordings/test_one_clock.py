@@ -6,8 +6,11 @@ from pathlib import Path
 import av
 import cv2
 import numpy as np
+import pyarrow.parquet as pq
 import pytest
+import tifffile
 
+from gwm.cli.main import main
 from gwm.common.errors import DONE, PARTIAL
 from gwm.config import DecodeLimits
 from gwm.engine import planning
@@ -63,6 +66,33 @@ def test_a_true_rate_decides_selection_times_and_the_overlay_video(name):
     assert timed(name) == [[2, 6, 10], [20, 60, 100], [40, 40, 20]]
     with av.open(str(next(Path("masks").glob("*.mp4")))) as marked:
         assert [frame.time for frame in marked.decode()] == pytest.approx([0, 40, 80])
+
+
+@pytest.mark.parametrize("options", [(), pytest.param(("decode.frame_rate=0.1",), marks=pytest.mark.variant)])
+def test_tables_have_the_seconds_of_a_stack_only_if_they_are_known(options, capsys):
+    frames = np.stack([SCENERY] * 16)
+    for number, frame in enumerate(frames):
+        frame[10:30, number : number + 20] = 255
+    Path("stacks").mkdir()
+    tifffile.imwrite("stacks/stated.tif", frames, imagej=True, metadata={"axes": "TYXS", "finterval": 10})
+    tifffile.imwrite("stacks/unstated.tif", frames, imagej=True, metadata={"axes": "TYXS"})
+    assert segment(*options, images="stacks") == DONE
+    span = "start", "end", "start_s", "end_s", "duration_s"
+    times_by_table = {
+        "videos": ("length", "length_s", "events_s"),
+        "events": (*span, "clearest_s"),
+        "tracks": ("time_s",),
+        "objects": (*span, "seen_s", "speed_px_per_s", "seconds_1"),
+    }
+    for table, times in times_by_table.items():
+        assert main(["export", "masks", f"{table}.parquet", "zones=0,0,40,40"]) == DONE
+        rows = pq.read_table(f"{table}.parquet").to_pylist()
+        last_rows = {row["video"]: row | {"video": "", "event_id": 0} for row in rows}
+        stated = last_rows["stated.tif"]
+        assert None not in [stated[name] for name in times]
+        assert last_rows["unstated.tif"] == stated | dict.fromkeys(() if options else times)
+    assert (stated["duration_s"], stated["speed_px_per_s"]) == (160, 0.1)
+    assert "no time stamps" not in capsys.readouterr().err
 
 
 def test_masks_with_wrong_times_keep_their_frames_and_get_the_right_times(monkeypatch, capsys):
