@@ -2,13 +2,14 @@
 
 import math
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
 
-from gwm.common.console import say_once
+from gwm.common.console import printable, say_once
+from gwm.common.errors import GwmError
 from gwm.common.limits import MAX_ROW_CLIPS
-from gwm.inputs.headings import cells_named
+from gwm.inputs.headings import cells_named, heading_for
 from gwm.inputs.kinds import VIDEO_SUFFIXES, Source, suffix_of
 from gwm.inputs.layouts import FRAMES_SUFFIX
 
@@ -25,6 +26,13 @@ TIME = r"(?:\d{1,9}(?::\d\d?){1,2}(?:\.\d*)?|(?:\d{1,9}(?:\.\d*)?|\.\d+)(?:[eE](
 """The pattern of a time: MM:SS or HH:MM:SS with an optional fraction, or seconds, also as NumPy writes them (5e-01)."""
 UNREADABLE = (math.nan, math.nan)
 Span = tuple[float, float]
+
+
+def check_clip_column(column: str | None, headings: Sequence[str]) -> None:
+    """Raises GwmError if decode.clip_column names a `column` that a list with these headings lacks."""
+    if column and column != WHOLE_VIDEOS and heading_for(column, headings) is None:
+        found = f"the list's columns are {', '.join(headings)}" if headings else "the list has no header"
+        raise GwmError(printable(f"decode.clip_column={column}, but {found}."))
 
 
 def clips_of(video: Source, row: Mapping[str, object], column: str | None) -> Iterator[Source]:

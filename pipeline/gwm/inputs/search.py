@@ -265,7 +265,9 @@ class Search:
                     continue
                 clips = [self.limits.clip_column] if self.limits.clip_column else clip_lists.COLUMNS
                 reading = replace(LISTING_LIMITS, url_column=self.limits.url_column)
-                rows = read_rows(table.url, reading, (KEY, *self.keep_columns, *clips))
+                rows = read_rows(
+                    table.url, reading, (KEY, *self.keep_columns, *clips), self.limits.clip_column
+                )
                 reach = Reach(root, self.limits.trust_lists, partial(has_web_addresses, table.url, reading))
                 for source in listed.of(rows, posixpath.dirname(without_secrets(table.url)), root, reach):
                     if self.images or source.kind != "image":

@@ -14,6 +14,7 @@ from gwm.common.console import printable, say_once
 from gwm.common.errors import GwmError, UnitError
 from gwm.common.limits import MAX_ENTRY_CHARACTERS
 from gwm.config import DecodeLimits
+from gwm.inputs.clip_lists import check_clip_column
 from gwm.inputs.columns import partition_columns
 from gwm.inputs.file_column import FILE_NAMES, LIST_COLUMNS, chosen_column, first_text, names_a_file
 from gwm.inputs.files import held_reader, open_input, parser_errors, shown
@@ -37,15 +38,23 @@ class BadListError(GwmError):
     """A list or Parquet file is damaged or of the wrong format, as opposed to a storage failure."""
 
 
-def read_rows(url: str, limits: DecodeLimits, columns: Sequence[str] = ()) -> Iterator[ListedRow]:
+def read_rows(
+    url: str, limits: DecodeLimits, columns: Sequence[str] = (), clip_column: str | None = None
+) -> Iterator[ListedRow]:
     """Yields each file path of a text file or table, with at least these `columns` of its row.
 
-    Paths come from one of LIST_COLUMNS, else the first column with file names, else the first. May raise BadListError.
+    Paths come from one of LIST_COLUMNS, else the first column with file names, else the first. May raise BadListError,
+    and GwmError if the list lacks `clip_column`.
     """
     with _errors_of(url, "list"):
         of_partitions = dict(partition_columns(url, columns))
-    is_parquet = suffix_of(url) == PARQUET
-    rows = _parquet_rows(url, limits, columns) if is_parquet else _text_rows(url, limits.url_column)
+    if suffix_of(url) == PARQUET:
+        if clip_column:
+            with _errors_of(url):
+                check_clip_column(clip_column, sandboxed(limits, _column_names, url))
+        rows = _parquet_rows(url, limits, columns)
+    else:
+        rows = _text_rows(url, limits.url_column, clip_column)
     for number, (cell, row) in enumerate(rows, 1):
         entry = "" if cell is None else str(cell).strip()
         if len(entry) > 2 and entry[0] == entry[-1] in "\"'":
@@ -99,9 +108,9 @@ def _member_rows(url: str, wanted: str) -> Iterator[Row]:
         yield from ((row[name], row) for row in rows)
 
 
-def _text_rows(url: str, wanted: str | None) -> Iterator[Row]:
+def _text_rows(url: str, wanted: str | None, clip_column: str | None = None) -> Iterator[Row]:
     with open_input(url) as file, _errors_of(shown(url), "list"):
-        yield from text_rows(file, shown(url), suffix_of(url), wanted)
+        yield from text_rows(file, shown(url), suffix_of(url), wanted, clip_column)
 
 
 def has_bytes(url: str, limits: DecodeLimits) -> bool:
@@ -131,6 +140,13 @@ def _parquet_rows(
 def _bytes_column(url: str) -> str | None:
     with parser_errors():
         return cast("ParquetReader", held_reader(url)).bytes_column
+
+
+def _column_names(url: str) -> list[str]:
+    with parser_errors():
+        names = cast("ParquetReader", held_reader(url)).names
+        check_width(len(names))
+        return [*names]
 
 
 def _head_of_parquet(url: str, wanted: str | None) -> tuple[list[str], list[list[object]]]:

@@ -12,6 +12,7 @@ from typing import BinaryIO
 from gwm.common.console import printable, say_once
 from gwm.common.errors import UnitError
 from gwm.common.limits import MAX_LIST_COLUMNS, MAX_ROW_CHARACTERS, MAX_ROW_DEPTH
+from gwm.inputs.clip_lists import check_clip_column
 from gwm.inputs.delimited import Shape
 from gwm.inputs.file_column import LIST_COLUMNS, chosen_column, likeliest_column, names_a_file
 from gwm.inputs.headings import cells_named, headings_for
@@ -33,13 +34,18 @@ Cells = Sequence[Sequence[str]]
 """The first rows of a table that are not empty."""
 
 
-def text_rows(file: BinaryIO, name: str, suffix: str, wanted: str | None) -> Iterator[Row]:
-    """Yields the rows of a file that messages call `name`. Raises UnitError if it is no UTF-8, or is past a limit."""
+def text_rows(
+    file: BinaryIO, name: str, suffix: str, wanted: str | None, clip_column: str | None = None
+) -> Iterator[Row]:
+    """Yields the rows of a file that messages call `name`.
+
+    Raises UnitError if it is no UTF-8, or is past a limit, and GwmError if it lacks `clip_column`.
+    """
     lines = _lines(file)
     first = [*islice(lines, ROWS_COMPARED)]
     if suffix == ".jsonl":
-        return _json_rows(first, lines, wanted)
-    return _table_rows(name, suffix, first, lines, wanted)
+        return _json_rows(first, lines, wanted, clip_column)
+    return _table_rows(name, suffix, first, lines, wanted, clip_column)
 
 
 def _lines(file: BinaryIO) -> Iterator[str]:
@@ -69,13 +75,16 @@ def check_width(num_columns: int) -> None:
         raise UnitError(f"it has over {MAX_LIST_COLUMNS:,} columns")
 
 
-def _json_rows(first: Sequence[str], others: Iterable[str], wanted: str | None) -> Iterator[Row]:
+def _json_rows(
+    first: Sequence[str], others: Iterable[str], wanted: str | None, clip_column: str | None
+) -> Iterator[Row]:
     """Yields the rows of a JSONL list. A line that is not a JSON object is taken as the path."""
     if first and first[0].lstrip().startswith("["):
         raise UnitError("it holds a JSON array. Save one object on each line")
     objects = [each for each in map(_parsed, first, count(1)) if isinstance(each, dict)]
     names = [*dict.fromkeys(chain.from_iterable(objects))]
     check_width(len(names))
+    check_clip_column(clip_column, names)
     rows = [[each.get(name) for name in names] for each in objects]
     name = names[chosen_column(names, rows, wanted)] if names else ""
     for each in map(_parsed, chain(first, others), count(1)):
@@ -102,7 +111,12 @@ def _is_deeper(value: object, levels: int) -> bool:
 
 
 def _table_rows(
-    name: str, suffix: str, first: list[str], others: Iterable[str], wanted: str | None
+    name: str,
+    suffix: str,
+    first: list[str],
+    others: Iterable[str],
+    wanted: str | None,
+    clip_column: str | None,
 ) -> Iterator[Row]:
     """Yields the rows of a CSV or TSV table, or the plain lines of a .txt file that has no header."""
     delimiters = DELIMITERS[::-1] if suffix == ".tsv" else DELIMITERS
@@ -110,6 +124,7 @@ def _table_rows(
         delimiters, first = declared[1], first[1:]
     samples = {each: _sample(first, each) for each in delimiters}
     if (layout := _layout(samples, suffix, wanted)) is None:
+        check_clip_column(clip_column, ())
         yield from ((line, {}) for line in chain(first, others))
         return
     delimiter, num_above = layout
@@ -117,6 +132,7 @@ def _table_rows(
     sample = samples[delimiter][num_above:]
     width = len(names) or _usual_width(sample)[0]
     check_width(len(names) or max(map(len, sample), default=0))
+    check_clip_column(clip_column, names)
     column = chosen_column(names, sample, wanted if names else None)
     shape = Shape(delimiter, width, column if column < width and _has_files(sample, column) else None)
     for row in islice(_filled(shape.rows(chain(first, others))), num_above, None):

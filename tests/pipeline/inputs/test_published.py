@@ -180,6 +180,29 @@ def test_a_clip_list_names_parts_of_a_video(form: str, tmp_path: Path) -> None:
     assert [each.name for each in whole] == ["v/a.mp4"]
 
 
+@pytest.mark.parametrize("name", ["list.csv", "list.jsonl", "list.parquet"])
+def test_a_mistyped_clip_column_is_refused_with_the_columns(name: str, tmp_path: Path) -> None:
+    rows = [{"url": "a.mp4"}, {"url": "b.mp4", "My Parts": "[1, 2]"}]
+    put(
+        tmp_path,
+        {"list.csv": 'url,My Parts\na.mp4\nb.mp4,"[1, 2]"\n', "list.jsonl": "\n".join(map(json.dumps, rows))},
+    )
+    pq.write_table(
+        pa.table({"url": ["a.mp4", "b.mp4"], "My Parts": [None, [1, 2]]}), tmp_path / "list.parquet"
+    )
+    found = find_videos(str(tmp_path / name), limits=DecodeLimits(clip_column="my_parts"))
+    assert [each.name for each in found] == ["a.mp4", "b.mp4/1-2.mp4"]
+    with pytest.raises(GwmError, match="clip_column=part, but the list's columns are url, My Parts"):
+        [*find_videos(str(tmp_path / name), limits=DecodeLimits(clip_column="part"))]
+
+
+@pytest.mark.parametrize("spec", ["a.txt", "*.txt", "a.csv"])
+def test_a_clip_column_is_refused_for_lists_without_a_header(spec: str, tmp_path: Path) -> None:
+    put(tmp_path, dict.fromkeys(("a.txt", "b.txt", "a.csv"), "a.mp4\n"))
+    with pytest.raises(GwmError, match="clip_column=parts, but the list has no header"):
+        [*find_videos(str(tmp_path / spec), archives=True, limits=DecodeLimits(clip_column="parts"))]
+
+
 def test_only_the_frames_of_clips_are_done_and_a_bad_row_fails_alone(
     stages: StagesOfPrepare, tiny_model: str, tmp_path: Path, capsys: Said
 ) -> None:
