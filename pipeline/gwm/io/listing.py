@@ -178,7 +178,7 @@ def _names_past_path_limit(folder: str) -> list[str]:
     Links are not followed, since their real paths, and so their loops, are unknown here.
     """
     with contextlib.ExitStack() as stack:
-        opened = None
+        opened: int | None = None
         for step in PATH_STEP.findall(os.fsencode(folder)):
             opened = os.open(step, os.O_RDONLY, dir_fd=opened)
             stack.callback(os.close, opened)
