@@ -111,13 +111,15 @@ class _Expansion:
         self._size = 0
 
     def value_of(self, node: Any, depth: int = 0) -> Any:
-        """Returns what a node stands for. Raises MarkedYAMLError if that passes a limit."""
+        """Returns what a node stands for. Raises MarkedYAMLError if that passes a limit, or has a custom tag."""
         is_scalar = isinstance(node, yaml.ScalarNode)
         self._size += max(1, len(node.value)) if is_scalar else 1
         if self._size > MAX_CONFIG_BYTES:
             raise _error_at(node, f"with its aliases written out, {TOO_LARGE}")
         if depth > MAX_CONFIG_DEPTH:
             raise _error_at(node, TOO_DEEP)
+        if node.tag.startswith("!"):  # such as !ENV or !include, which would silently become text
+            raise _error_at(node, f"gwm does not know the tag {node.tag}")
         if is_scalar:
             return _text_of(node)
         if isinstance(node, yaml.SequenceNode):

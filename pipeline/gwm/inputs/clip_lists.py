@@ -71,9 +71,9 @@ def _spans(cells: Mapping[str, object], chosen: str | None) -> list[Span] | None
                 (_cell_seconds(cells.get(start, 0)), _cell_seconds(cells[end]) if end in cells else math.inf)
             ]
     if takes_pairs and IN_FRAMES[0] in cells:
-        say_once(
-            "gwm: the list's start_frame and end_frame are ignored, and whole videos are read: for clips, give seconds "
-            "in the columns start and end, or name a column of them with decode.clip_column."
+        raise GwmError(
+            "The list gives clips by start_frame and end_frame, which gwm does not read: give seconds in the columns "
+            f"start and end, or add decode.clip_column={WHOLE_VIDEOS} to read whole videos."
         )
     return None
 

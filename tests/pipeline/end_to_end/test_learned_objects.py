@@ -23,7 +23,7 @@ from gwm.commands.segment_plan import plan_segment
 from gwm.commands.train import train
 from gwm.common.errors import GwmError
 from gwm.config import ExportConfig, SegmentConfig
-from gwm.extras.adapt.examples import STARTS_FROM_BUILTIN, without_examples
+from gwm.extras.adapt.examples import without_examples
 from gwm.extras.demo.scenes import render_scene, write_video
 from gwm.extras.evaluate.validation_images import ValidationImages
 from gwm.extras.export.export import export
@@ -259,14 +259,13 @@ def test_evaluate_does_not_score_an_example_even_under_another_name(fitted: Fitt
             scores_of(tmp_path / "set/boxes.json", **scored)
 
 
-def test_a_fit_says_if_it_cannot_start_from_the_model_before_its_examples(
-    fitted: Fitted, tmp_path: Path, capsys: Any
+def test_a_fit_is_refused_if_it_cannot_start_from_the_model_before_its_examples(
+    fitted: Fitted, tmp_path: Path
 ) -> None:
     assert not without_examples(Model.open(str(fitted.model))).finds_instances
-    assert STARTS_FROM_BUILTIN not in capsys.readouterr().err
     copy = copy_segmenter(str(fitted.model), str(tmp_path / "registered"))
-    assert not without_examples(Model.open(copy)).finds_instances
-    assert STARTS_FROM_BUILTIN in capsys.readouterr().err
+    with pytest.raises(GwmError, match="lacks the folder without-examples"):
+        without_examples(Model.open(copy))
 
 
 def test_examples_that_cannot_apply_to_videos_are_warned_of_before_the_fit(

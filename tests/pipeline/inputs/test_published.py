@@ -235,13 +235,19 @@ def test_only_the_frames_of_clips_are_done_and_a_bad_row_fails_alone(
         ("path,mask\na.jpg,a.png\n", "list's column path, and not from mask; decode.url_column"),
         ("path,text\na.jpg,one\na.jpg,two\n", "names some files more than once"),
         ("path,text\na.jpg,one\n,two\n", "that name no file are left out"),
-        ("path,start_frame,end_frame\na.mp4,0,9\n", "start_frame and end_frame are ignored"),
     ],
 )
 def test_what_a_list_loses_is_said(content: str, message: str, tmp_path: Path, capsys: Said) -> None:
     put(tmp_path, {"list.csv": content})
     assert len([*find_images(str(tmp_path / "list.csv"))]) == 1
     assert capsys.readouterr().err.count(message) == 1
+
+
+def test_clips_in_frame_numbers_are_refused_unless_clips_are_turned_off(tmp_path: Path) -> None:
+    put(tmp_path, {"list.csv": "path,start_frame,end_frame\na.mp4,0,9\n"})
+    with pytest.raises(GwmError, match="give seconds in the columns start and end"):
+        list(find_images(str(tmp_path / "list.csv")))
+    assert len([*find_images(str(tmp_path / "list.csv"), limits=DecodeLimits(clip_column="none"))]) == 1
 
 
 def test_repeated_videos_are_reported_when_clips_are_turned_off(tmp_path: Path, capsys: Said) -> None:

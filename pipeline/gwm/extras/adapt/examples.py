@@ -25,7 +25,6 @@ from gwm.formats.model import (
     LABELLED,
     TYPICAL,
     Model,
-    builtin_segmenter,
     read_supervision,
     write_segmenter,
 )
@@ -56,10 +55,9 @@ PARTIAL = (
     "The examples seem to be labelled only in part, and an object without a box trains the model to miss such "
     f"objects: label all objects of each image, as {GUIDE} says."
 )
-STARTS_FROM_BUILTIN = (
-    f"the given model was fitted to examples before, and this copy of it lacks the folder {WITHOUT_EXAMPLES}, so "
-    "the fit starts from the built-in model. To keep what was learned from videos, give the output of gwm train as "
-    "model=."
+FITTED_BEFORE = (
+    f"The given model was fitted to examples before, and this copy of it lacks the folder {WITHOUT_EXAMPLES}: give the "
+    "output of gwm train as model=, or model=builtin."
 )
 
 
@@ -86,7 +84,7 @@ class BoxedExamples(NamedTuple):
 
 
 def without_examples(model: Model) -> Segmenter:
-    """Returns a model as it was before it was fitted to labels, or the built-in model if that state was not kept.
+    """Returns a model as it was before it was fitted to labels. Raises GwmError if that state was not kept.
 
     A fit that starts from an earlier fit could not be validated.
     """
@@ -96,8 +94,7 @@ def without_examples(model: Model) -> Segmenter:
         return Model.open(earlier).segmenter()
     if read_supervision(model.url) is None and not model.segmenter().is_fitted_to_boxes:
         return model.segmenter()
-    say(f"gwm: warning: {STARTS_FROM_BUILTIN}")
-    return builtin_segmenter()
+    raise GwmError(FITTED_BEFORE)
 
 
 def example_learner(
