@@ -6,6 +6,7 @@ This is the model's loader module: MLflow imports it from the copy of gwm's two 
 
 import base64
 import binascii
+import json
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -129,4 +130,10 @@ def _png(mask: MaskRow) -> str:
 def _load_pyfunc(data_path: str, model_config: Mapping[str, Scalar] | None = None) -> ServedModel:
     """Loads the model in `data_path` for MLflow. `model_config` holds the options logged or given at load time."""
     values = served_values() | dict(model_config or {})
-    return ServedModel(single_image_config(values | {"model": data_path}))
+    # MLflow stores a list of numbers as its JSON text.
+    lists = {
+        name: json.loads(value)
+        for name, value in values.items()
+        if isinstance(value, str) and value.startswith("[")
+    }
+    return ServedModel(single_image_config(values | lists | {"model": data_path}))
