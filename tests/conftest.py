@@ -202,6 +202,13 @@ def _seeded() -> None:
         sys.modules["torch"].manual_seed(0)
 
 
+@pytest.fixture(autouse=True)
+def _with_denormals() -> None:
+    """Undoes the flushing of denormals by an earlier test's training, with which Hypothesis draws no floats."""
+    if "torch" in sys.modules:
+        sys.modules["torch"].set_flush_denormal(False)
+
+
 @pytest.fixture(scope="session")
 def test_data() -> Path:
     """The folder of real material; tests that need it are skipped where it is missing."""

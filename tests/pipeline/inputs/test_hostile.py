@@ -133,7 +133,6 @@ def images_that_lie() -> Files:
         "claims.bmp": bmp[:18] + struct.pack("<ii", SIDE_PX, SIDE_PX) + bmp[26:],
         "claims-negative.bmp": bmp[:18] + struct.pack("<ii", -(2**31), -(2**31)) + bmp[26:],
         "claims.ppm": b"P6 40000 40000 255\n" + bytes(100),
-        "float.tif": encoded("tif", picture().astype(np.float32) / 255),  # what would white be?
         "nothing.jpg": b"",
         "text.jpg": b"this is text\n" * 20,
         "drawing.png": b"<svg xmlns='http://www.w3.org/2000/svg' width='40000' height='40000'/>",
@@ -196,6 +195,7 @@ def images(tmp_path: Path) -> dict[str, str]:
     """All images in videos/photos, some under strange names, with their ends."""
     bases = {suffix: encoded(suffix, picture()) for suffix in IMAGE_FORMATS}
     good = images_of_all_kinds(tmp_path) | {f"{name}.png": bases["png"] for name in ODD_NAMES}
+    good["float.tif"] = encoded("tif", picture().astype(np.float32) / 255)
     return write(tmp_path / "videos" / "photos", good, images_that_lie(), damaged(bases))
 
 

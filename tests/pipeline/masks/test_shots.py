@@ -35,8 +35,9 @@ def clips_of(stages, tmp_path):
     for number, frame in enumerate(FRAMES):
         cv2.imwrite(str(folder / f"{number:05d}.png"), frame[..., ::-1])
 
-    def run(**values) -> list[Clip]:
-        return stages.pass_on(stages.config(estimate_flow={"gaps": GAPS} | values), DecodeClip, EstimateFlow)
+    def run(output: str = "flow", **values) -> list[Clip]:
+        config = stages.config(output=str(tmp_path / output), estimate_flow={"gaps": GAPS} | values)
+        return stages.pass_on(config, DecodeClip, EstimateFlow)
 
     return run
 
@@ -83,9 +84,9 @@ def test_cuts_would_weigh_more_than_motion(clips_of):
 def test_flow_from_files_is_not_asked_for_across_a_cut(clips_of, tmp_path):
     folder = tmp_path / "flow1" / "film"
     folder.mkdir(parents=True)
-    flow = decode_flow(np.full((2, *FRAMES.shape[1:3]), 64, np.int16))
+    estimated = vectors(clips_of("estimated"), 1)
     for number in set(range(23)) - {begin - 1 for begin in BEGINS}:
-        (folder / f"{number:05d}.flo").write_bytes(encode_flo(flow))
+        (folder / f"{number:05d}.flo").write_bytes(encode_flo(decode_flow(estimated[number])))
     clips = clips_of(files=str(tmp_path / "flow{gap}"), gaps=(1,))
     assert vectors(clips, 1).any((1, 2, 3)).tolist() == [*(np.diff(SHOT) == 0), False]
 

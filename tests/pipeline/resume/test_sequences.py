@@ -187,7 +187,8 @@ class Changes(RuleBasedStateMachine):
             assert not is_current, f"{sorted(found)} are not {sorted(wanted)}"
             assert remedy in answer.words
         if answer.code != 1:
-            assert not [each for each in found.keys() & wanted.keys() if found[each] != wanted[each]]
+            of_one_image = (found.keys() & wanted.keys()) - {"train.txt", "val.txt"}  # these list all images
+            assert not [each for each in of_one_image if found[each] != wanted[each]]
 
     def teardown(self) -> None:
         shutil.rmtree(self.folder)

@@ -24,7 +24,6 @@ from gwm.formats.dataset import Dataset
 from gwm.inputs import checksums
 from gwm.resume.verify import verify
 from tests.helpers.exports import exported
-from tests.helpers.paths import TESTS
 from tests.helpers.stages import moving_texture
 
 pytestmark = pytest.mark.usefixtures("without_ray")
@@ -240,8 +239,8 @@ def test_evaluate_refuses_the_masks_of_replaced_inputs_and_counts_moved_ones_onc
     before = scores()
     inputs.change("moved")
     rerun()
-    earlier_report = TESTS / "released/fb2ae98/masks/report.html"
-    (tmp_path / "scores/report.html").write_bytes(earlier_report.read_bytes())
+    evaluate(replace(config, report=ReportConfig(num_samples=1)))
+    assert (tmp_path / "scores/report.html").exists()
     assert scores() == before
     assert not (tmp_path / "scores/report.html").exists()
 

@@ -178,14 +178,16 @@ def test_an_interrupted_check_resumes_until_every_video_is_checked(monkeypatch):
         check, "motion_agreements", calls := Mock(side_effect=[[], KeyboardInterrupt, *[[]] * 8])
     )
     assert segment() == 130
-    assert [*statuses().values()] == ["empty", *["unfinished"] * 8, "events"]
+    assert [*statuses("allow_unfinished=true").values()] == ["empty", *["unfinished"] * 8, "events"]
     students = {
         name: [StudentRecord(source=name, keys="", student="0" * 32, agreements=[score])]
         for name, score in {"8.mp4": 0.9, "9.mp4": 0.1}.items()
     }
+    check_videos = check.check_videos
     monkeypatch.setattr(
-        "gwm.extras.recordings.check.check_videos",
-        lambda running, images, records: check.check_videos(running, images, records | students),
+        check,
+        "check_videos",
+        lambda running, images, records: check_videos(running, images, records | students),
     )
     assert segment() == segment() == DONE
     assert [*statuses().values()] == [*["empty"] * 9, "doubtful"]

@@ -1,7 +1,6 @@
 """Tests tracking, MOT files and their scores through whole commands, with a model that segments white pixels."""
 
 import json
-import shutil
 import subprocess
 import sys
 import zipfile
@@ -128,7 +127,8 @@ def test_damaged_detections_are_recomputed_and_finished_tracks_need_none(monkeyp
     assert segment(OBJECTS, "tracks.num_objects=2") == PARTIAL
     assert "was damaged" in capsys.readouterr().err
     assert segment(OBJECTS, "tracks.num_objects=2") == DONE
-    shutil.rmtree("masks/tracks")
+    for file in Path("masks/tracks").glob("*.*"):  # all but the marker
+        file.unlink()
     monkeypatch.setattr(stages, "survey_masks", None)
     assert segment(OBJECTS) == DONE
 
