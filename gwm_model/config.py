@@ -5,7 +5,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
-from typing import Any, Literal, TypeVar, get_args
+from typing import Any, Literal, NamedTuple, TypeVar, get_args
 
 from gwm_model.recipe import SMALLEST, Recipe
 
@@ -124,42 +124,54 @@ class BackboneConfig:
         require(len(self.blocks) > 0 and min(self.blocks) >= 0, "blocks must name blocks, counted from 0")
 
 
+class HeadSizes(NamedTuple):
+    """The options of `SegmenterConfig` that shape a head, with a number for each `auto`."""
+
+    num_masks: int
+    hidden_channels: int
+    decoder_layers: int
+    reduced_channels: int | None
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SegmenterConfig:
     """An image segmentation network with K mask logits."""
 
     architecture: Literal["auto", "residual", "maskformer", "unet", "linear"] = "auto"
-    """`residual` corrects the built-in model; `maskformer` and `unet` are the paper's; `linear` is a linear probe.
+    """`residual` is a MaskFormer that starts from the built-in model. `maskformer` and `unet` are trained from
+    scratch, as in the paper, and `linear` is a linear probe.
 
-    `auto` is `residual`, unless the backbone is not the default one or an option asks for MaskFormer.
+    `auto` is `residual`, unless the backbone is not the default one, is fine-tuned, or the objective is the paper's.
     """
     photo_layer: bool = field(default=False, metadata=STATE)
     """A linear probe beside the head: it finds the object in still images, and the head in frames of videos."""
-    num_masks: int = 2
-    """K, the number of regions."""
+    num_masks: int | Literal["auto"] = "auto"
+    """K, the number of regions; auto is 4 for `residual`, and else 2."""
     height_px: int = 252
     """Height to which the network resizes its input."""
     width_px: int = 448
     """Width to which the network resizes its input."""
     backbone: BackboneConfig = BackboneConfig()
     """The feature extractor; unused by `unet`, which is trained from scratch."""
-    hidden_channels: int | Literal["auto"] = 64
-    """Channels of the pixel decoder and of the queries, or of the U-Net's first level; auto grows with the videos."""
-    decoder_layers: int = 6
-    """Layers of the query decoder (paper: 6); with 0 the K queries are the same for every image."""
+    hidden_channels: int | Literal["auto"] = "auto"
+    """Channels of the pixel decoder and of the queries, or of the U-Net's first level. auto grows with the videos for
+    a head on principal components, and is else 64."""
+    decoder_layers: int | Literal["auto"] = "auto"
+    """Layers of the query decoder; with 0 the K queries are the same for every image. auto is 1 for `residual`, and
+    else 6, as in the paper."""
     image_skip: bool = True
-    """The image is an extra input of the pixel decoder, at mask resolution (paper: no)."""
+    """The image is an extra input of the pixel decoder of `maskformer`, at mask resolution (paper: no)."""
     reduced_channels: int | Literal["auto"] | None = None
     """MaskFormer reads only so many principal components of its frozen features, with a small pixel decoder that
     ignores `image_skip`. Its regions are merged by the affinities of single patches (paper: none). auto grows with
-    the videos."""
+    the videos, and is the default of `residual`."""
 
     def __post_init__(self) -> None:
         at_least(1, reduced_channels=self.reduced_channels)
         require(
             self.reduced_channels is None
-            or (self.architecture in ("auto", "maskformer") and self.backbone.frozen),
-            "reduced_channels needs architecture=maskformer and a frozen backbone",
+            or (self.architecture not in ("unet", "linear") and self.backbone.frozen),
+            "reduced_channels needs architecture=residual or maskformer, and a frozen backbone",
         )
         at_least(2, num_masks=self.num_masks)
         at_least(1, height_px=self.height_px, width_px=self.width_px)
@@ -167,33 +179,38 @@ class SegmenterConfig:
         at_least(0, decoder_layers=self.decoder_layers)
         is_linear = self.architecture == "linear"
         require(
-            not is_linear or self.num_masks == 2, "architecture=linear has two regions: num_masks must be 2"
+            not is_linear or self.num_masks in ("auto", 2),
+            "architecture=linear has two regions: num_masks must be 2",
         )
         require(
-            self.architecture != "residual" or self.suits_residual_head,
-            "architecture=residual has two regions and a frozen backbone, and takes no decoder_layers or image_skip",
+            self.architecture != "residual" or self.backbone.frozen,
+            "architecture=residual needs a frozen backbone",
         )
         stands = self.architecture not in ("unet", "linear") or not self.photo_layer
         require(stands, "photo_layer=true needs architecture=maskformer or residual")
 
-    def head_channels(self, recipe: Recipe = SMALLEST) -> tuple[int | None, int]:
-        """Returns `reduced_channels` and `hidden_channels`, with a recipe's number for each that is `auto`."""
-        return (
-            unless_auto(self.reduced_channels, recipe.reduced_channels),
-            unless_auto(self.hidden_channels, recipe.hidden_channels),
+    def head_sizes(self, recipe: Recipe = SMALLEST) -> HeadSizes:
+        """Returns the head's sizes. Those that are `auto` follow the architecture, and a recipe for the videos."""
+        is_residual = self.architecture == "residual"
+        reduced_channels = unless_auto(self.reduced_channels, recipe.reduced_channels)
+        if is_residual and reduced_channels is None:
+            reduced_channels = recipe.reduced_channels
+        usual_channels = recipe.hidden_channels if reduced_channels else 64
+        return HeadSizes(
+            num_masks=unless_auto(self.num_masks, 4 if is_residual else 2),
+            hidden_channels=unless_auto(self.hidden_channels, usual_channels),
+            decoder_layers=unless_auto(self.decoder_layers, 1 if is_residual else 6),
+            reduced_channels=reduced_channels,
         )
+
+    def with_sizes(self, sizes: HeadSizes) -> "SegmenterConfig":
+        """Returns this config with these sizes of its head."""
+        return replace(self, **sizes._asdict())
 
     @property
     def uses_general_model(self) -> bool:
         """Whether training starts from the built-in model, provided that it fits the backbone."""
-        return self.architecture in ("auto", "residual")
-
-    @property
-    def suits_residual_head(self) -> bool:
-        """Whether the options allow the residual head: a frozen backbone, and no MaskFormer option changed."""
-        usual = SegmenterConfig()
-        names = ("num_masks", "decoder_layers", "image_skip", "reduced_channels")
-        return self.backbone.frozen and all(getattr(self, name) == getattr(usual, name) for name in names)
+        return self.architecture in ("auto", "residual") and self.backbone.frozen
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -206,10 +223,11 @@ class ObjectiveConfig:
     """Flow components are clipped to plus or minus this, in pixels of the stored size (paper's code: 20 at 480x854)."""
     flow_normalization: Literal["none", "relative"] = "relative"
     """`relative` divides a frame's flow by the root mean square that one global motion leaves unexplained."""
-    residual: Residual = "squared"
+    residual: Residual | Literal["auto"] = "auto"
     """`squared` is Eq. 3; `root`, its robust square root, is for flow with gross errors, as that of `dis`.
 
-    `log`, the Cauchy loss, keeps MaskFormer's spare regions from becoming wide rings around the object.
+    `log`, the Cauchy loss, keeps MaskFormer's spare regions from becoming wide rings around the object. `auto`
+    is `log` for the default head, and else `squared`.
     """
     appearance_weight: float = 0.05
     """Weight of the regions' normalised cut over the backbone's features (paper: 0); for MaskFormer alone.
@@ -225,6 +243,9 @@ class ObjectiveConfig:
     """
     motion_weight: float = 1.0
     """Factor of the motion loss (paper's code: 0.03). With 0, the default head trains on pseudo-labels alone."""
+    pseudo_label_weight: float = 0.5
+    """Weight of the default head's loss against pseudo-labels (paper: 0). With 0, it trains on the motion loss alone,
+    and has no linear probe and no instance head."""
     height_px: int | None = None
     """Height to which masks and flow are resized for the loss, with flow in its pixels (paper's code: 480 x 854).
 
@@ -233,25 +254,36 @@ class ObjectiveConfig:
     width_px: int | None = None
     flow_resize: Literal["smooth", "nearest", "centre"] = "smooth"
     """How flow is resized for the loss: antialiased, each cell's first pixel (paper's code), or its central one."""
-    frame_loss_scale: float | None = None
+    frame_loss_scale: float | Literal["auto"] | None = "auto"
     """With this scale s, a frame's motion loss L counts as L / (L + s), which lies between 0 and 1 (paper: none).
 
-    Frames whose flow no regions explain then weigh less, but their gradient never vanishes.
+    Frames whose flow no regions explain then weigh less, but their gradient never vanishes. Without it, water and
+    near scenery join the object's region. `auto` is 0.01 for the default head, and else none.
     """
 
     def __post_init__(self) -> None:
         require(self.residual != "log" or self.kind == "expected", "residual=log needs kind=expected")
         require(self.flow_clip_px > 0, f"flow_clip_px must be positive, not {self.flow_clip_px}")
-        scale = self.frame_loss_scale
+        scale = unless_auto(self.frame_loss_scale, None)
         require(
             scale is None or 0 < scale < math.inf,
             f"frame_loss_scale must be positive and finite, not {scale}",
         )
-        at_least(0, motion_weight=self.motion_weight)
+        at_least(0, motion_weight=self.motion_weight, pseudo_label_weight=self.pseudo_label_weight)
         at_least(0, appearance_weight=self.appearance_weight, self_training_weight=self.self_training_weight)
         at_least(1, height_px=self.height_px, width_px=self.width_px)
         both = (self.height_px is None) == (self.width_px is None)
         require(both, "objective.height_px and objective.width_px belong together: give both or neither")
+
+    def resolved(self, *, is_residual: bool = False) -> "ObjectiveConfig":
+        """Returns this config with a value for each `auto`: for the default head, or for one from scratch."""
+        is_robust = is_residual and self.kind == "expected"
+        usual_residual: Residual = "log" if is_robust else "squared"
+        return replace(
+            self,
+            residual=unless_auto(self.residual, usual_residual),
+            frame_loss_scale=unless_auto(self.frame_loss_scale, 0.01 if is_robust else None),
+        )
 
     @property
     def is_published(self) -> bool:
@@ -272,10 +304,10 @@ class ObjectiveConfig:
 class OptimizerConfig:
     """AdamW with linear warm-up and a decay."""
 
-    learning_rate: float | Literal["auto"] = 1e-3
-    """auto suits a head with `reduced_channels`, and falls as that grows with the videos."""
-    weight_decay: float | Literal["auto"] = 0.01
-    """auto falls as the learning rate does."""
+    learning_rate: float | Literal["auto"] = "auto"
+    """auto is 0.01 for a head on principal components, and falls as that grows with the videos. Others have 0.001."""
+    weight_decay: float | Literal["auto"] = "auto"
+    """auto is 1.5 for a head on principal components, and falls as the learning rate does. Others have 0.01."""
     warmup_steps: int = 100
     schedule: Literal["linear", "poly"] = "linear"
     """`linear` falls to zero over the last `decay_fraction` of the steps; `poly` from the start, with power 0.9."""
@@ -293,11 +325,11 @@ class OptimizerConfig:
         at_least(1, poly_steps=self.poly_steps)
         require(self.max_gradient_norm > 0, "max_gradient_norm must be positive")
 
-    def rate_and_decay(self, recipe: Recipe = SMALLEST) -> tuple[float, float]:
-        """Returns `learning_rate` and `weight_decay`, with a recipe's number for each that is `auto`."""
+    def rate_and_decay(self, recipe: Recipe | None = None) -> tuple[float, float]:
+        """Returns `learning_rate` and `weight_decay`. A head on principal components has a recipe for each `auto`."""
         return (
-            unless_auto(self.learning_rate, recipe.learning_rate),
-            unless_auto(self.weight_decay, recipe.weight_decay),
+            unless_auto(self.learning_rate, recipe.learning_rate if recipe else 1e-3),
+            unless_auto(self.weight_decay, recipe.weight_decay if recipe else 0.01),
         )
 
 

@@ -1,7 +1,6 @@
-"""How the size, the optimiser and the steps of the paper's small head follow the amount of video.
+"""How the size and the optimiser of a head on principal components follow the amount of video.
 
 With few videos, a large head learns the flow's mistakes. With many, a small one may not hold all their objects.
-paper.md has the measurements.
 """
 
 import math
@@ -21,14 +20,14 @@ CHANNEL_MULTIPLE = 8
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Recipe:
-    """The values of the options that may be `auto`, and the default steps of a head with `reduced_channels`."""
+    """The values of the options that follow the amount of video."""
 
-    reduced_channels: int | None
+    reduced_channels: int
     hidden_channels: int
     learning_rate: float
     weight_decay: float
     num_steps: int
-    """For batches of eight frames."""
+    """For batches of eight frames, and a head that does not start from the built-in model."""
 
 
 def recipe_for(num_videos: int, num_frames: int) -> Recipe:

@@ -1,5 +1,5 @@
-# gwm demo, first command, optical flow by DIS, which needs no weights; by RAFT where its own are at hand.
+# gwm demo, first command: RAFT's flow, at a size that suits the small rendered videos.
 decode:
-  short_side_px: 120
+  short_side_px: 160
 estimate_flow:
-  estimator: dis
+  iterations: 6

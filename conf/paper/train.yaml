@@ -28,6 +28,7 @@ objective:
   flow_resize: nearest
 optimizer:
   learning_rate: 1.5e-4
+  weight_decay: 0.01
   warmup_steps: 1500
   schedule: poly
   max_gradient_norm: 0.01

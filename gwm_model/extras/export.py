@@ -13,6 +13,7 @@ from gwm_model.config import RefineConfig
 from gwm_model.detector.decoding.merging import GRAPH_METADATA_KEY
 from gwm_model.inference.merge import drop_full_masks, foreground_probability
 from gwm_model.inference.object_finder import ObjectFinder
+from gwm_model.inference.region_predictor import as_two_regions
 from gwm_model.networks.segmenter import Segmenter
 from gwm_model.postprocessing.decoder import load_decoder
 
@@ -42,12 +43,11 @@ class ObjectNetwork(nn.Module):
         """Region and object probabilities of RGB images, and the instance head's cells if there is one."""
         logits, maps = self.segmenter.forward_resized(images.float() / 255, still=True)
         masks = logits.softmax(1)
+        features = self.segmenter.compared_features(maps)
         if self.segmenter.finds_objects(still=True):
-            coarse = masks[:, 1]
+            coarse = as_two_regions(masks, features)[:, 1]
         else:
-            coarse = foreground_probability(
-                masks, *self.finder.sides(masks, self.segmenter.compared_features(maps))
-            )
+            coarse = foreground_probability(masks, *self.finder.sides(masks, features))
         cells = [self.segmenter.instance_cells(maps)] if self.segmenter.finds_instances else []
         return masks, self.decoder(images, drop_full_masks(coarse), self.finder.refine), *cells
 

@@ -1,6 +1,7 @@
 """Merges K regions into object and background, without ground truth.
 
-Appearance decides which regions belong together (an exact normalised cut of the paper's affinity), and the image border
+The default head's regions have a meaning, and `merge_by_motion` merges them for each image. For all other heads,
+appearance decides which regions belong together (an exact normalised cut of the paper's affinity), and the image border
 decides which side is the background. Both decide for each image, or with `video_ids` for each video: images with the
 same id are then judged together, so that the frames of a video agree. The axis V counts the videos, or else images.
 """
@@ -34,6 +35,13 @@ UPPER_BORDER_WEIGHT = 2.0
 """What the object's share of the upper border adds to a cut of patches. With 4, close-ups begin to lose their heads."""
 NO_OBJECT_COST = 10.0
 """The cost of a side that is too small for an object. It exceeds any other, so such a side is the last choice."""
+AFFINITY_WEIGHT = 3.0
+"""The most by which `merge_by_motion` shifts a patch's logit between scenery and object. It was chosen on DAVIS's
+training videos, on copies of them with near scenery and second objects, and on fish and streets."""
+FEW_PATCHES = 2.0
+"""Added to the size of a side, so that one of hardly any patches draws none."""
+MIN_PROBABILITY = 1e-30
+"""Keeps a probability that has underflowed from becoming a divisor."""
 TIE = 1e-9
 """Tolerance within which the two sides count as equal by a criterion of `choose_foreground`."""
 CUT_TIE = 1e-6
@@ -137,6 +145,36 @@ def merge_by_patches(
     costs = torch.where(has_tiny_side, costs + NO_OBJECT_COST, costs)
     best = _first_minimum(costs)[:, None, None].expand(-1, 1, masks.shape[1])
     return _per_image(objects.gather(1, best)[:, 0], videos)
+
+
+def merge_by_motion(
+    masks: Float[Tensor, "B K H W"], features: Float[Tensor, "B C h w"]
+) -> Float[Tensor, "B H W"]:
+    """Returns the object's probability for the default head, by a soft cut of each image's patch affinities.
+
+    Training has tied region 0 to the background, region 1 to scenery that is salient or near, and the others to what
+    moves by itself. That is the unary term of a cut between object and scenery. Its pairwise term draws each patch to
+    the side that it resembles, and one mean-field step joins the two. So a hull that the flow has missed joins its
+    boat, a wall stays scenery, and a second car is kept however little it resembles the first.
+    """
+    moving = masks[:, 2:].sum(1)
+    scenery = masks[:, 1]
+    moving_share = _patch_shares(moving[:, None], features)
+    # Squared, so that the mixed patches along an outline hardly count for either side.
+    sides = torch.cat([moving_share, 1 - moving_share], 1).square()
+    summed = in_bounded_batches(_affinity_to_sides, sides, features, pairs_per_image=sides.shape[2] ** 2)
+    to_object, to_rest = (summed / (sides.sum(2, keepdim=True) + FEW_PATCHES)).unbind(1)
+    lead = (to_object - to_rest) / (to_object + to_rest + MIN_AFFINITY)
+    lead = F.interpolate(lead.view(-1, 1, *features.shape[2:]), masks.shape[2:], mode="bilinear")[:, 0]
+    for_object = moving * torch.exp(AFFINITY_WEIGHT * lead)
+    return (moving + scenery) * for_object / (for_object + scenery).clamp_min(MIN_PROBABILITY)
+
+
+def _affinity_to_sides(
+    sides: Float[Tensor, "B S P"], features: Float[Tensor, "B C h w"]
+) -> Float[Tensor, "B S P"]:
+    """Returns each patch's summed affinity with the other patches of each side."""
+    return (sides @ _patch_affinity(features) - sides).clamp_min(0)  # a patch's affinity with itself is 1
 
 
 def _summed_patch_affinity(

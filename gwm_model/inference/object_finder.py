@@ -141,7 +141,7 @@ class ObjectFinder(RegionPredictor):
     ) -> Float[Tensor, "B h w"]:
         """Merges regions into the object's probability: by a shot's decision, or else for each still image alone."""
         if decision is not None:
-            return decision.probability(regions, features, flow)
+            return self.probability_in_shot(regions, features, decision, flow)
         return self._without_full_masks(self.object_probability(regions, features))
 
     def _without_full_masks(self, probability: Float[Tensor, "B h w"]) -> Float[Tensor, "B h w"]:

@@ -5,7 +5,8 @@
 3. That side's masks are summed. gwm then drops the parts that only move with the object (`stray_parts.py`).
 
 `object_probability` takes steps 2 and 3 for each still image. For a video, `decide` takes them once for each shot, from
-sample frames called anchors, so that its masks agree. A head whose region 1 is always the object needs neither step.
+sample frames called anchors, so that its masks agree. Training has settled the meaning of the default
+head's regions, so `as_two_regions` merges them for each image, also in a video.
 """
 
 from dataclasses import dataclass, field, replace
@@ -25,17 +26,28 @@ from gwm_model.inference.merge import (
     choose_foreground,
     foreground_probability,
     merge_by_border,
+    merge_by_motion,
     merge_by_patches,
     merge_regions,
 )
 from gwm_model.inference.predictor import Resized, VideoPredictor
 from gwm_model.inference.stray_parts import drop_stray_parts, find_stray_parts
-from gwm_model.inference.video_decision import VideoDecision
+from gwm_model.inference.video_decision import FrameFlow, VideoDecision
 from gwm_model.memory import in_halves
 from gwm_model.networks.appearance import Appearance
 from gwm_model.networks.backbone import Backbone
 from gwm_model.networks.precision import autocast, inference_precision, int8_obstacle, mixed_int8
 from gwm_model.networks.segmenter import Segmenter
+
+
+def as_two_regions(
+    masks: Float[Tensor, "B K h w"], features: Float[Tensor, "B C i j"]
+) -> Float[Tensor, "B 2 h w"]:
+    """Merges the regions of a segmenter that `finds_objects` into background and object."""
+    if masks.shape[1] == 2:
+        return masks
+    probability = merge_by_motion(masks, features)
+    return torch.stack([1 - probability, probability], 1)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,7 +73,7 @@ class RegionPredictor(VideoPredictor):
     ) -> Float[Tensor, "B h w"]:
         """Returns the object's probability in still images, choosing each one's foreground regions independently."""
         if not self.merges_regions(still=True):
-            return masks[:, 1]
+            return as_two_regions(masks, features)[:, 1]
         # Without a whitening from training, one is fitted to each image alone.
         batch_size = 1 if self._learned_appearance is None else self.batch_size
         batches = zip(torch.split(masks, batch_size), torch.split(features, batch_size), strict=True)
@@ -73,6 +85,18 @@ class RegionPredictor(VideoPredictor):
                 probability = drop_stray_parts(probability, batch_features, self._appearance(batch_features))
             probabilities.append(probability)
         return torch.cat(probabilities)
+
+    def probability_in_shot(
+        self,
+        masks: Float[Tensor, "B K h w"],
+        features: Float[Tensor, "B C i j"],
+        decision: VideoDecision,
+        flow: FrameFlow | None = None,
+    ) -> Float[Tensor, "B h w"]:
+        """Returns the object's probability in frames of a shot, for which `decide` has made this decision."""
+        if not self.needs_anchors:
+            masks = as_two_regions(masks, features)
+        return decision.probability(masks, features, flow)
 
     def sides(
         self,
@@ -96,6 +120,9 @@ class RegionPredictor(VideoPredictor):
         self, masks: Float[Tensor, "B K h w"], features: Tensor, video_ids: Tensor | None = None
     ) -> Int64[Tensor, "B K"]:
         """Returns each region's side, 0 or 1, in the cut that suits this segmenter and the options of merging."""
+        if self.segmenter.finds_objects(still=False):
+            in_object = torch.einsum("bkhw,bhw->bk", masks, as_two_regions(masks, features)[:, 1])
+            return (in_object > masks.sum((2, 3)) / 2).long()
         if self._cuts_patches:
             usual_border = self.segmenter.usual_border
             border = None if usual_border is None else masks.new_tensor(usual_border)
@@ -139,7 +166,7 @@ class RegionPredictor(VideoPredictor):
     @property
     def _cuts_patches(self) -> bool:
         """Whether regions are merged by `merge_by_patches`, whose side 1 is the object."""
-        return self.segmenter.reduction is not None and self.merge.allows_patches
+        return self.segmenter.config.reduced_channels is not None and self.merge.allows_patches
 
     @property
     def _drops_stray_parts(self) -> bool:

@@ -9,8 +9,8 @@ m_k^2 (its design matrix and its target are both multiplied by m_k). Here the gr
 
 `expected` pushes towards clear decisions; `composite` lets a mixture of two motions explain the flow between them.
 
-rho is the function of a squared residual that `residual` names: the identity, or a robust root or logarithm. For the
-default head, `squared` suits RAFT's flow, and `root` the coarser flow of DIS.
+rho is the function of a squared residual that `residual` names: the identity, or a robust root or logarithm. The
+default head takes `log`.
 
 Both objectives agree for one-hot masks. Neither needs a buffer larger than [B, K, 2, H, W].
 """
@@ -25,7 +25,7 @@ from torch import Tensor
 from torch.autograd.function import once_differentiable
 from torch.nn import functional
 
-from gwm_model.config import Motion, Objective, ObjectiveConfig, Residual
+from gwm_model.config import Motion, Objective, ObjectiveConfig, Residual, unless_auto
 from gwm_model.flow.motion import (
     Basis,
     as_float,
@@ -177,12 +177,19 @@ def training_loss(
     flow = flow.clamp(-config.flow_clip_px, config.flow_clip_px)
     if config.flow_normalization == "relative":
         flow = normalize_flow(flow)
-    if config.frame_loss_scale is not None:
+    scale = unless_auto(config.frame_loss_scale, None)
+    if scale is not None:
         losses = frame_losses(masks, flow, config)
-        loss = (losses / (losses + config.frame_loss_scale)).mean()
+        loss = (losses / (losses + scale)).mean()
     else:
-        loss = motion_loss(masks, flow, motion=config.motion, objective=config.kind, residual=config.residual)
+        loss = motion_loss(
+            masks, flow, motion=config.motion, objective=config.kind, residual=_residual_of(config)
+        )
     return config.motion_weight * loss
+
+
+def _residual_of(config: ObjectiveConfig) -> Residual:
+    return "squared" if config.residual == "auto" else config.residual
 
 
 def frame_losses(
@@ -190,11 +197,13 @@ def frame_losses(
 ) -> Float[Tensor, " B"]:
     """Returns the `motion_loss` of each frame."""
     if config.kind == "composite":
-        loss_of = partial(motion_loss, motion=config.motion, objective=config.kind, residual=config.residual)
+        loss_of = partial(
+            motion_loss, motion=config.motion, objective=config.kind, residual=_residual_of(config)
+        )
         frames = zip(torch.split(masks, 1), torch.split(flow, 1), strict=True)
         return torch.stack([loss_of(frame_masks, frame_flow) for frame_masks, frame_flow in frames])
     with torch.autocast(masks.device.type, enabled=False):
         masks = as_float(masks).flatten(2)
         basis = motion_basis(config.motion, *flow.shape[2:], flow.device, masks.dtype)
-        residuals = _robust_residuals(masks, flow.to(masks.dtype).flatten(2), basis, config.residual)
+        residuals = _robust_residuals(masks, flow.to(masks.dtype).flatten(2), basis, _residual_of(config))
         return (masks * residuals).sum((1, 2)) / flow[0].numel()

@@ -8,7 +8,7 @@ from jaxtyping import Float
 from torch import Tensor
 from torch.nn import functional as F
 
-from gwm_model.flow.motion import NOISE_PX, unexplained_energy
+from gwm_model.flow.motion import NOISE_PX, fit_motion, unexplained_energy
 
 NO_LABEL = -1
 """The value that fills the pseudo-label of a frame without flow."""
@@ -22,18 +22,62 @@ DICE_WEIGHT = 0.5
 """The weight of the Dice loss, without which small objects are learned last."""
 DICE_CELLS = 8.0
 """The smoothing of the Dice loss, for empty frames."""
+SLOW_SHARE = 0.2
+"""Beside clear motion, a cell keeps half of its label if its energy of motion is this share of the frame's mean."""
+SCENERY_WEIGHT = 0.5
+"""The weight of the scenery's own term in `saliency_loss`."""
+
+
+def confirmed_by_flow(
+    labels: Float[Tensor, "B h w"], flow: Float[Tensor, "B G 2 H W"]
+) -> Float[Tensor, "B h w"]:
+    """Lowers the pseudo-labels of cells that move like the background, in frames in which something clearly moves.
+
+    The labeller also marks smoke and swaying crowds. A spare region would take them at no cost in the motion loss.
+    """
+    flows = F.interpolate(flow.flatten(0, 1), labels.shape[1:], mode="bilinear")
+    background = (1 - labels.clamp_min(0) / SURE).repeat_interleave(flow.shape[1], 0)
+    residuals = flows - fit_motion(background[:, None], flows)[:, 0]
+    cell_energy = residuals.square().view(len(flow), -1, *labels.shape[1:]).mean(1)
+    frame_energy = _energy_of_motion(flow)[:, None, None]
+    evidence = cell_energy / (cell_energy + SLOW_SHARE * frame_energy).clamp_min(1e-6)
+    noise_share = _noise_share(frame_energy)
+    return torch.where(labels == NO_LABEL, labels, labels * (noise_share + (1 - noise_share) * evidence))
+
+
+def _energy_of_motion(flow: Float[Tensor, "B G 2 H W"]) -> Float[Tensor, " B"]:
+    """Returns each frame's mean squared flow that the camera's motion leaves unexplained."""
+    return unexplained_energy(flow.flatten(0, 1)).view(len(flow), -1).mean(1)
+
+
+def _noise_share(energy: Tensor) -> Tensor:
+    """Returns 1 for a frame whose flow is only noise, and nearly 0 for one with clear motion."""
+    return NOISE_PX**2 / (energy + NOISE_PX**2)
 
 
 def pseudo_label_loss(
     logits: Float[Tensor, "B h w"], labels: Float[Tensor, "B h w"], flow: Float[Tensor, "B G 2 H W"]
 ) -> Float[Tensor, ""]:
-    """Returns the batch's mean pseudo-label loss, in which confident cells and frames with little motion weigh most.
-
-    So smoke or a swaying crowd that the labeller has marked cannot overrule what clearly moves.
-    """
-    energy = unexplained_energy(flow.flatten(0, 1)).view(len(flow), -1).mean(1)
-    weight = MIN_WEIGHT + (MAX_WEIGHT - MIN_WEIGHT) * NOISE_PX**2 / (energy + NOISE_PX**2)
+    """Returns the batch's mean pseudo-label loss, in which confident cells and frames with little motion weigh most."""
+    weight = MIN_WEIGHT + (MAX_WEIGHT - MIN_WEIGHT) * _noise_share(_energy_of_motion(flow))
     return torch.mean(weight * label_losses(logits, labels))
+
+
+def saliency_loss(
+    logits: Float[Tensor, "B K h w"], prior: Float[Tensor, "B h w"], labels: Float[Tensor, "B h w"]
+) -> Float[Tensor, ""]:
+    """Returns the loss that keeps all regions but the background near the built-in model's logits `prior`.
+
+    What is salient but stands still belongs to region 1, the scenery. That region may then explain the parallax of near
+    scenery too, which would otherwise join the objects. It has a term of its own, because it could else vanish in the
+    first steps, and leave its part to a moving region.
+    """
+    saliency = prior.sigmoid()
+    over_background = logits[:, 1:] - logits[:, :1]
+    of_all_regions = label_losses(over_background.logsumexp(1), SURE * saliency).mean()
+    is_still = 1 - labels.clamp_min(0) / SURE
+    of_scenery = F.binary_cross_entropy_with_logits(over_background[:, 0], saliency, is_still)
+    return of_all_regions + SCENERY_WEIGHT * of_scenery
 
 
 def label_losses(logits: Float[Tensor, "B h w"], labels: Float[Tensor, "B h w"]) -> Float[Tensor, " B"]:

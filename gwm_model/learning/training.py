@@ -5,9 +5,9 @@ the backbone twice.
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from copy import deepcopy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 from jaxtyping import Float, Shaped
@@ -17,6 +17,7 @@ from gwm_model.config import ObjectiveConfig, OptimizerConfig, Precision
 from gwm_model.errors import first_line
 from gwm_model.learning.objective import training_loss
 from gwm_model.learning.optimisation import (
+    RATE_FACTOR,
     as_floats,
     linear_schedule,
     make_adamw,
@@ -25,13 +26,20 @@ from gwm_model.learning.optimisation import (
     set_learning_rate,
     update_weights,
 )
-from gwm_model.learning.pseudo_labels import label_losses, patch_label_losses, pseudo_label_loss
+from gwm_model.learning.pseudo_labels import (
+    confirmed_by_flow,
+    label_losses,
+    patch_label_losses,
+    pseudo_label_loss,
+    saliency_loss,
+)
 from gwm_model.learning.self_training import self_training_loss
 from gwm_model.networks.appearance import appearance_cut
 from gwm_model.networks.heads import as_regions, joined
 from gwm_model.networks.object_probe import ObjectProbes
 from gwm_model.networks.precision import autocast
-from gwm_model.networks.residual_head import ResidualHead, enlarged
+from gwm_model.networks.residual_head import enlarged
+from gwm_model.networks.residual_maskformer import ResidualMaskFormer, moving_logits
 from gwm_model.networks.segmenter import Segmenter
 
 SELF_TRAINING_FROM = 0.5
@@ -40,6 +48,10 @@ RIDGE = 0.05
 """The weight of a probe's squared distance from the built-in model."""
 PROBE_SCALE = 0.002
 """Scales the probes' loss so that it affects neither the logged loss nor gradient clipping; Adam ignores the scale."""
+PROBE_OPTIMIZER = OptimizerConfig(learning_rate=1e-3, weight_decay=0.01)
+"""The probes' own peak learning rate and weight decay. Those of a small head are far too high for them."""
+SALIENCY_WEIGHT = 0.4
+"""The weight of `saliency_loss`, relative to that of the pseudo-labels."""
 POLY_POWER = 0.9
 """The exponent of the `poly` schedule, as in the paper's code."""
 POLY_START = 1e-6
@@ -65,11 +77,18 @@ class TrainBatch:
     """The labeller's probability of motion in per cent, on the mask grid (see `pseudo_labels.py`)."""
     probe_weights: Float[Tensor, "B P"] | None = None
     """How much each frame counts for each of the head's `validation_probes`."""
+    other_shapes: Sequence["TrainBatch"] = ()
+    """The step's further frames, as one batch for each shape."""
+
+    def parts(self) -> list["TrainBatch"]:
+        """Returns one batch for each shape of frames."""
+        return [self, *self.other_shapes]
 
     def tensors(self) -> list[Tensor]:
         """Returns all tensors of the batch."""
         fields = self.images, self.flow, *self.features, self.pseudo_labels, self.probe_weights
-        return [tensor for tensor in fields if tensor is not None]
+        others = (tensor for batch in self.other_shapes for tensor in batch.tensors())
+        return [*(tensor for tensor in fields if tensor is not None), *others]
 
     def to(self, device: torch.device | str) -> "TrainBatch":
         """Moves the batch to a device; uint8 and float16 data is converted to float32 only after the transfer."""
@@ -81,6 +100,7 @@ class TrainBatch:
             progress=self.progress,
             pseudo_labels=None if self.pseudo_labels is None else self.pseudo_labels.to(device).float(),
             probe_weights=None if self.probe_weights is None else self.probe_weights.to(device),
+            other_shapes=[batch.to(device) for batch in self.other_shapes],
         )
 
 
@@ -90,24 +110,27 @@ class SegmenterLoss(nn.Module):
     def __init__(self, segmenter: Segmenter, objective: ObjectiveConfig):
         super().__init__()
         self.segmenter = segmenter
-        self.objective = objective
+        self.objective = objective.resolved(is_residual=segmenter.residual_head is not None)
 
     def forward(self, batch: TrainBatch) -> Float[Tensor, ""]:
-        """Returns the batch's training loss."""
+        """Returns the batch's training loss, in which frames of all shapes count alike."""
+        parts = batch.parts()
+        num_frames = sum(len(part.images) for part in parts)
+        return torch.stack([len(part.images) / num_frames * self._loss(part) for part in parts]).sum()
+
+    def _loss(self, batch: TrainBatch) -> Float[Tensor, ""]:
         features = batch.features or self.segmenter.features(batch.images)
-        head = self.segmenter.residual_head
-        if head is None:
-            return self._regions_loss(features, batch)
-        if head.probe is None:
-            return self._default_head_loss(self.segmenter.logits(features, batch.images), batch)
-        return self._loss_with_probes(head, head.probe, joined(features), batch)
+        head = self.segmenter.head
+        if isinstance(head, ResidualMaskFormer):
+            return self._default_head_loss(head, joined(features), batch)
+        return self._regions_loss(features, batch)
 
     def _regions_loss(self, features: list[Tensor], batch: TrainBatch) -> Float[Tensor, ""]:
         """Returns the loss of MaskFormer or the U-Net: the paper's motion loss, plus appearance and self-training."""
         objective = self.objective
         logits = self.segmenter.logits(features, batch.images)
         masks = logits.softmax(1)
-        loss = self._motion_loss(masks, batch)
+        loss = _motion_loss(masks, batch, objective)
         if features and objective.appearance_weight:
             loss = loss + objective.appearance_weight * appearance_cut(masks, features[-1])
         if objective.self_training_weight and batch.progress >= SELF_TRAINING_FROM:
@@ -115,43 +138,67 @@ class SegmenterLoss(nn.Module):
             loss = loss + objective.self_training_weight * self_training
         return loss
 
-    def _motion_loss(self, masks: Float[Tensor, "B K h w"], batch: TrainBatch) -> Float[Tensor, ""]:
-        """Returns the mean motion loss over the flows to all neighbouring frames: an object may move in only one."""
-        losses = [training_loss(masks, flow, self.objective) for flow in batch.flow.unbind(1)]
-        return torch.stack(losses).mean()
-
-    def _default_head_loss(self, logits: Float[Tensor, "B 2 h w"], batch: TrainBatch) -> Float[Tensor, ""]:
-        """Returns the motion loss, plus the pseudo-label loss if the batch has pseudo-labels."""
-        loss = self._motion_loss(logits.softmax(1), batch)
-        if batch.pseudo_labels is not None:
-            loss = loss + pseudo_label_loss(logits[:, 1], batch.pseudo_labels, batch.flow)
+    def _default_head_loss(
+        self, head: ResidualMaskFormer, maps: Float[Tensor, "B C i j"], batch: TrainBatch
+    ) -> Float[Tensor, ""]:
+        """Returns the regions' motion loss, their losses against any pseudo-labels, and the loss of any probes."""
+        prior = head.prior.linear(maps).float()  # the built-in model's logits
+        base = enlarged(prior if head.probe is None else prior + head.probe(maps))
+        logits = head.regions(maps, batch.images, base.detach()).float()  # the regions do not train the probe
+        loss = _motion_loss(logits.softmax(1), batch, self.objective)
+        labels = batch.pseudo_labels
+        if labels is not None and self.objective.pseudo_label_weight:
+            label_loss = _loss_against_labels(logits, enlarged(prior)[:, 0], labels, batch.flow)
+            loss = loss + self.objective.pseudo_label_weight * label_loss
+        if head.probe is not None:
+            loss = loss + PROBE_SCALE * self._probe_loss(head.probe, base, batch)
+        if head.validation_probes is not None and labels is not None and batch.probe_weights is not None:
+            probes = head.validation_probes
+            losses = patch_label_losses(prior + probes(maps), labels) * batch.probe_weights
+            loss = loss + PROBE_SCALE * (losses.mean(0) + RIDGE * probes.penalty()).sum()
         return loss
 
-    def _loss_with_probes(
-        self, head: ResidualHead, probe: ObjectProbes, maps: Float[Tensor, "B C i j"], batch: TrainBatch
+    def _probe_loss(
+        self, probe: ObjectProbes, logits: Float[Tensor, "B 1 h w"], batch: TrainBatch
     ) -> Float[Tensor, ""]:
-        """Returns the default head's loss, plus a term that trains its linear probes to segment on their own."""
-        prior = head.prior.linear(maps).float()  # the built-in model's logits
-        logits = enlarged(prior + probe(maps))
-        probe_loss = self._motion_loss(as_regions(logits).softmax(1), batch) + RIDGE * probe.penalty().sum()
-        labels = batch.pseudo_labels
-        if labels is not None:
-            probe_loss = probe_loss + label_losses(logits[:, 0], labels).mean()
-            validation_probes = head.validation_probes
-            if validation_probes is not None and batch.probe_weights is not None:
-                losses = patch_label_losses(prior + validation_probes(maps), labels) * batch.probe_weights
-                probe_loss = probe_loss + (losses.mean(0) + RIDGE * validation_probes.penalty()).sum()
-        # Detached, so that the correction's loss does not train the probe.
-        corrected = logits.detach() + head.correction(maps, batch.images, logits.shape[2:])
-        return self._default_head_loss(as_regions(corrected), batch) + PROBE_SCALE * probe_loss
+        """Returns the loss that trains the linear probe to segment on its own, with two regions and plain residuals."""
+        residual = "squared" if self.objective.residual == "log" else self.objective.residual
+        objective = replace(self.objective, residual=residual, frame_loss_scale=None)
+        loss = _motion_loss(as_regions(logits).softmax(1), batch, objective) + RIDGE * probe.penalty().sum()
+        if batch.pseudo_labels is not None:
+            loss = loss + label_losses(logits[:, 0], batch.pseudo_labels).mean()
+        return loss
+
+
+def _loss_against_labels(
+    logits: Float[Tensor, "B K h w"],
+    prior: Float[Tensor, "B h w"],
+    labels: Float[Tensor, "B h w"],
+    flow: Float[Tensor, "B G 2 H W"],
+) -> Float[Tensor, ""]:
+    """Returns the loss that ties the default head's regions to what moves, and to the scenery."""
+    labels = confirmed_by_flow(labels, flow)
+    loss = pseudo_label_loss(moving_logits(logits), labels, flow)
+    has_scenery = logits.shape[1] > 2
+    return loss + SALIENCY_WEIGHT * saliency_loss(logits, prior, labels) if has_scenery else loss
+
+
+def _motion_loss(
+    masks: Float[Tensor, "B K h w"], batch: TrainBatch, objective: ObjectiveConfig
+) -> Float[Tensor, ""]:
+    """Returns the mean motion loss over the flows to all neighbouring frames: an object may move in only one."""
+    losses = [training_loss(masks, flow, objective) for flow in batch.flow.unbind(1)]
+    return torch.stack(losses).mean()
 
 
 def make_optimizer(module: nn.Module, config: OptimizerConfig) -> torch.optim.AdamW:
     """Returns AdamW over the trainable parameters; norms, biases and queries get no weight decay."""
+    probes = [each for each in module.modules() if isinstance(each, ObjectProbes)]
+    of_probes = [parameter for probe in probes for parameter in probe.parameters()]
     decayed: list[nn.Parameter] = []
     undecayed: list[nn.Parameter] = []
     for name, parameter in module.named_parameters():
-        if not parameter.requires_grad:
+        if not parameter.requires_grad or any(parameter is other for other in of_probes):
             continue
         if parameter.ndim > 1 and not name.endswith("queries"):
             decayed.append(parameter)
@@ -162,6 +209,10 @@ def make_optimizer(module: nn.Module, config: OptimizerConfig) -> torch.optim.Ad
         {"params": decayed, "weight_decay": weight_decay},
         {"params": undecayed, "weight_decay": 0.0},
     ]
+    if of_probes:
+        probe_rate, probe_decay = PROBE_OPTIMIZER.rate_and_decay()
+        rate_factor = min(1.0, probe_rate / learning_rate)
+        groups.append({"params": of_probes, "weight_decay": probe_decay, RATE_FACTOR: rate_factor})
     is_on_gpu = next(module.parameters()).is_cuda
     return make_adamw(groups, learning_rate, fused=is_on_gpu)
 

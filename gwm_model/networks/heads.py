@@ -205,6 +205,8 @@ def as_regions(logits: Float[Tensor, "B 1 h w"]) -> Float[Tensor, "B 2 h w"]:
 
 def joined(features: list[Tensor]) -> Float[Tensor, "B C h w"]:
     """Concatenates feature maps along the channels, resized to the grid of the shallowest."""
+    if len(features) == 1:
+        return features[0]
     grid = features[0].shape[2:]
     return torch.cat(
         [each if each.shape[2:] == grid else F.interpolate(each, grid, mode="bilinear") for each in features],

@@ -7,7 +7,9 @@ from jaxtyping import Float
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from gwm_model.config import HeadSizes
 from gwm_model.networks.heads import QueryDecoder, joined
+from gwm_model.recipe import SMALLEST
 
 WHITENING_POWER = 0.25
 """Each component is divided by this power of its variance: halfway to whitening, which would amplify noise."""
@@ -48,6 +50,11 @@ class FeatureReduction(nn.Module):
         """Whether the components have not been fitted yet."""
         return not self.mean.any()
 
+    def no_moments(self) -> Float[Tensor, "D D"]:
+        """Returns the zeros to which `feature_moments` are added."""
+        size = len(self.mean) + 1
+        return torch.zeros(size, size, dtype=torch.float64, device=self.mean.device)
+
     def fit(self, moments: Float[Tensor, "D D"]) -> None:
         """Finds the principal components of the standardised channels, given a sum of `feature_moments`."""
         moments = moments / moments[-1, -1]
@@ -55,6 +62,8 @@ class FeatureReduction(nn.Module):
         covariance = moments[:-1, :-1] - torch.outer(mean, mean)
         deviation = covariance.diagonal().clamp_min(MIN_VARIANCE).sqrt()
         variance, axes = torch.linalg.eigh(covariance / torch.outer(deviation, deviation))
+
+        axes = axes * axes.sum(0).sign()  # the sign of an eigenvector would depend on rounding
 
         leading = slice(-self.axes.shape[1], None)
         variance = variance[leading].clamp_min(MIN_VARIANCE)
@@ -68,45 +77,38 @@ class FeatureReduction(nn.Module):
         if len(maps) == 1 and maps[0].shape[1] == self.axes.shape[1]:
             return maps[0]
         with torch.autocast(self.mean.device.type, enabled=False):
-            patches = joined(maps).permute(0, 2, 3, 1).float()
-            return ((patches - self.mean) @ self.axes).permute(0, 3, 1, 2)
+            return F.conv2d(joined(maps).float(), self.axes.T[..., None, None], -self.mean @ self.axes)
 
 
 class ReducedMaskFormerHead(nn.Module):
     """Backbone maps -> K mask logits, as products of K mask embeddings with the embedding of each pixel."""
 
-    def __init__(self, channels: list[int], *, reduced: int, hidden: int, num_masks: int, num_layers: int):
+    def __init__(self, channels: list[int], sizes: HeadSizes):
         super().__init__()
-        self.hidden = hidden
+        reduced = sizes.reduced_channels or SMALLEST.reduced_channels
+        hidden = sizes.hidden_channels
         self.reduction = FeatureReduction(sum(channels), reduced)
         self.patches = nn.Sequential(nn.Dropout2d(FEATURE_DROPOUT), nn.Conv2d(reduced, hidden, 1), nn.ReLU())
         self.pixel_decoder = _subpixel_convolution(hidden, EMBEDDING_CHANNELS)
-        self.query_decoder = QueryDecoder(hidden, EMBEDDING_CHANNELS, num_masks, num_layers)
-
-    def draw_weights(self, seed: int) -> None:
-        """Replaces the trainable weights in place with new random ones. The reduction stays as it was fitted."""
-        num_inputs, reduced = self.reduction.axes.shape
-        with torch.random.fork_rng([]):
-            torch.default_generator.manual_seed(seed)
-            fresh = ReducedMaskFormerHead(
-                [num_inputs],
-                reduced=reduced,
-                hidden=self.hidden,
-                num_masks=len(self.query_decoder.queries),
-                num_layers=len(self.query_decoder.layers),
-            )
-        self.load_state_dict(dict(fresh.named_parameters()), strict=False)
+        self.query_decoder = QueryDecoder(hidden, EMBEDDING_CHANNELS, sizes.num_masks, sizes.decoder_layers)
 
     def forward(self, features: list[Tensor], images: object = None) -> Float[Tensor, "B K h w"]:  # noqa: ARG002
         """Returns mask logits at twice the resolution of the shallowest map."""
+        return self.logits(*self.embeddings(features))
+
+    def embeddings(self, features: list[Tensor]) -> tuple[Float[Tensor, "B K C"], Float[Tensor, "B C h w"]]:
+        """Returns the embedding of each mask, and that of each pixel."""
         components = self.reduction(features)
         if self.training:
             components = components + FRAME_OFFSET * torch.randn_like(components[:, :, :1, :1])
         patches = self.patches(components)
         pixels = self.pixel_decoder(patches)
-        queries = self.query_decoder.queries + DECODED_SHARE * self.query_decoder(
-            F.avg_pool2d(patches, 2, ceil_mode=True)
-        )
+        decoded = self.query_decoder(F.avg_pool2d(patches, 2, ceil_mode=True))
+        return self.query_decoder.queries + DECODED_SHARE * decoded, pixels
+
+    @staticmethod
+    def logits(queries: Float[Tensor, "B K C"], pixels: Float[Tensor, "B C h w"]) -> Float[Tensor, "B K h w"]:
+        """Returns mask logits, as products of the masks' embeddings with those of the pixels."""
         return torch.einsum("bkc,bchw->bkhw", queries, pixels) / math.sqrt(EMBEDDING_CHANNELS)
 
 

@@ -40,6 +40,8 @@ from gwm_model.networks.hub import hub_file
 from gwm_model.networks.object_probe import ObjectProbes
 from gwm_model.networks.reduced_head import FeatureReduction, ReducedMaskFormerHead
 from gwm_model.networks.residual_head import ResidualHead
+from gwm_model.networks.residual_maskformer import ResidualMaskFormer
+from gwm_model.networks.two_region_head import TwoRegionHead
 from gwm_model.pickling import sent_by_value
 
 FORMAT_VERSION = 1
@@ -54,8 +56,6 @@ class Segmenter(nn.Module):
 
     def __init__(self, config: SegmenterConfig):
         super().__init__()
-        reduced, hidden = config.head_channels()
-        self.config = config = replace(config, reduced_channels=reduced, hidden_channels=hidden)
         self.backbone: Backbone | None = None
         self.head: UNet | MaskFormerHead | ReducedMaskFormerHead | LinearProbe | ResidualHead
         self.photo_layer: LinearProbe | None = None
@@ -71,38 +71,36 @@ class Segmenter(nn.Module):
         self.supervision: Supervision | None = None
         """The record of the example masks that the model has seen, if any."""
         self.usual_border: tuple[float, ...] | None = None
-        """With `reduced_channels`: each region's share of the training frames' border, which tells the background."""
-        if config.architecture == "unet":
-            self.head = UNet(config.num_masks, hidden)
-            return
-        self.backbone = load_backbone(config.backbone)
+        """Each region's share of the training frames' border, which tells the background. Only a head on principal
+        components has it, and only if it was trained without pseudo-labels."""
+        if config.architecture != "unet":
+            self.backbone = load_backbone(config.backbone)
         prior = general_probe(self.backbone) if config.uses_general_model else None
         if config.architecture == "auto":
-            fits = prior is not None and config.suits_residual_head
-            self.config = config = replace(config, architecture="residual" if fits else "maskformer")
+            config = replace(config, architecture="maskformer" if prior is None else "residual")
+        sizes = config.head_sizes()
+        self.config = config.with_sizes(sizes)
+        if self.backbone is None:
+            self.head = UNet(sizes.num_masks, sizes.hidden_channels)
+            return
+        channels = self.backbone.channels
         if config.architecture == "linear":
-            self.head = LinearProbe(sum(self.backbone.channels))
+            self.head = LinearProbe(sum(channels))
         elif config.architecture == "residual":
-            prior = prior or LinearProbe(sum(self.backbone.channels))  # a saved model's weights follow
-            self.head = ResidualHead(self.backbone.channels, hidden, prior)
-        elif reduced:
-            self.head = ReducedMaskFormerHead(
-                self.backbone.channels,
-                reduced=reduced,
-                hidden=hidden,
-                num_masks=config.num_masks,
-                num_layers=config.decoder_layers,
-            )
-            self.appearance = Appearance(reduced)
+            prior = prior or LinearProbe(sum(channels))  # a saved model's weights follow
+            self.head = ResidualMaskFormer(channels, sizes, prior)
+        elif sizes.reduced_channels:
+            self.head = ReducedMaskFormerHead(channels, sizes)
+            self.appearance = Appearance(sizes.reduced_channels)
         else:
             self.head = MaskFormerHead(
-                self.backbone.channels,
-                hidden=hidden,
-                num_masks=config.num_masks,
-                num_layers=config.decoder_layers,
+                channels,
+                hidden=sizes.hidden_channels,
+                num_masks=sizes.num_masks,
+                num_layers=sizes.decoder_layers,
                 image_skip=config.image_skip,
             )
-            self.appearance = Appearance(self.backbone.channels[self.compared_map])
+            self.appearance = Appearance(channels[self.compared_map])
         if config.photo_layer:
             self.photo_layer = LinearProbe(sum(self.backbone.channels)).requires_grad_(False)
 
@@ -163,11 +161,14 @@ class Segmenter(nn.Module):
 
     def compared_features(self, maps: list[Tensor]) -> Float[Tensor, "B C i j"]:
         """Returns the features by which patches are compared: the reduced ones, or else those of `compared_map`."""
-        return maps[self.compared_map] if self.reduction is None else self.reduction.forward(maps)
+        head = self.head.maskformer if isinstance(self.head, ResidualMaskFormer) else self.head
+        if isinstance(head, ReducedMaskFormerHead):
+            return head.reduction.forward(maps)
+        return maps[self.compared_map]
 
     @property
     def reduction(self) -> FeatureReduction | None:
-        """What reduces the backbone's features for a head with `reduced_channels`; otherwise None."""
+        """What reduces the backbone's features for a head that reads nothing else of them; otherwise None."""
         return self.head.reduction if isinstance(self.head, ReducedMaskFormerHead) else None
 
     @property
@@ -229,8 +230,10 @@ class Segmenter(nn.Module):
         return self.instance_head.cells(joined(features).float(), moving_prototypes)
 
     def finds_objects(self, *, still: bool) -> bool:
-        """Returns whether the two regions already are background and object, for `still` images or video frames."""
-        return isinstance(self.head, LinearProbe | ResidualHead) or (still and self.photo_layer is not None)
+        """Returns whether training has settled which regions hold objects, for `still` images or video frames."""
+        if still and self.photo_layer is not None:
+            return True
+        return isinstance(self.head, LinearProbe | ResidualHead) and self.usual_border is None
 
     def forward(self, images: Shaped[Tensor, "B 3 H W"]) -> Float[Tensor, "B K h w"]:
         """Returns region logits at the network's output size."""
@@ -273,6 +276,21 @@ class Segmenter(nn.Module):
         if still and self.photo_layer is not None:
             return self.photo_layer(features).float(), features
         return self.logits(features, images), features
+
+    def fit_head_to(self, weights: Mapping[str, Tensor]) -> None:
+        """Gives a residual head the form of these stored weights: it may have a probe, or be a `TwoRegionHead`."""
+        if not isinstance(self.head, ResidualHead):
+            return
+        if "head.output.1.weight" in weights:
+            self.head = TwoRegionHead(self.head.channels, self.config.head_sizes().hidden_channels)
+            self.config = replace(self.config, reduced_channels=None)
+        if "head.probe.weight" in weights:
+            self.head.add_probe()
+
+    def forget_meaning_of_regions(self) -> None:
+        """Marks a residual head as trained without pseudo-labels: all that merging knows is the background's region."""
+        num_others = self.config.head_sizes().num_masks - 1
+        self.usual_border = (1.0, *[0.0] * num_others)
 
     def with_linear_probe(self, layer: LinearProbe) -> "Segmenter":
         """Returns a copy that uses this linear probe for still images; it replaces the head if that is a probe too."""
@@ -443,10 +461,9 @@ def _segmenter_for(weights: dict[str, Tensor], config: SegmenterConfig) -> Segme
     """Builds a segmenter with the optional modules that these weights have; older files lack whitening and probe."""
     segmenter = Segmenter(replace(config, backbone=replace(config.backbone, weights="none")))
     segmenter.config = config
+    segmenter.fit_head_to(weights)
     if "appearance.mean" not in weights:
         segmenter.appearance = None
-    if "head.probe.weight" in weights and segmenter.residual_head is not None:
-        segmenter.residual_head.add_probe()
     if "instance_head.stem.weight" in weights and segmenter.backbone is not None:
         segmenter.instance_head = InstanceHead(sum(segmenter.backbone.channels))
         if "instance_head.prototypes" in weights:

@@ -72,10 +72,11 @@ def frames_per_s(flow: str) -> float:
         SampleCache(nameless_file(None), 0),
         config,
     )
-    label = FrameLabel(np.zeros(loader.mask_size, np.int8), np.zeros(loader.mask_size, np.bool_))
+    mask_size = loader.shapes.usual_mask
+    label = FrameLabel(np.zeros(mask_size, np.int8), np.zeros(mask_size, np.bool_))
     stand_ins = {
         "device": torch.device("cuda"),
-        "backbone_pass": lambda pictures: (torch.zeros(len(pictures), 3, *loader.input_size), []),
+        "backbone_pass": lambda pictures: [(torch.zeros(3, *loader.shapes.usual_input), [])] * len(pictures),
         "frame_ids": lambda size, _: (
             [*range(start, start + size)] if start < NUM_BATCHES * size else [0] * size
             for start in range(0, 2**40, size)

@@ -23,8 +23,9 @@ def main() -> None:
     parser.add_argument("videos")
     parser.add_argument("images")
     parser.add_argument("output")
-    parser.add_argument("--prepare-config", default="conf/paper/cpu/prepare.yaml")
-    parser.add_argument("--train-config", default="conf/paper/cpu/train.yaml")
+    parser.add_argument("--prepare-config")
+    parser.add_argument("--train-config")
+    parser.add_argument("--max-frames", type=int, default=160, help="the number of frames that get flow")
     parser.add_argument("--num-workers", type=int, default=2, help="the DDP workers of the training")
     parser.add_argument(
         "--min-quality", type=float, default=0.8, help="masks that are less sharp are dropped"
@@ -33,7 +34,7 @@ def main() -> None:
     flow, model, masks = (f"{given.output}/{name}" for name in ("flow", "model", "masks"))
 
     ray.init()
-    gwm.prepare(given.videos, flow, config=given.prepare_config)
+    gwm.prepare(given.videos, flow, config=given.prepare_config, max_frames=given.max_frames)
     training = gwm.train(flow, model, config=given.train_config, num_workers=given.num_workers)
     print(f"Trained on {training['frames']} frames, to a loss of {training['loss']:.4f}.")
     gwm.segment(given.images, masks, model=model, write_files=False)

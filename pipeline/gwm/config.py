@@ -422,10 +422,10 @@ class TrainConfig:
         at_least(1, checkpoint_every_steps=self.checkpoint_every_steps, log_every_steps=self.log_every_steps)
         at_least(1, picture_every_steps=self.picture_every_steps)
         at_least(0, max_bad_batches=self.max_bad_batches)
-        has_loss = self.objective.motion_weight > 0 or self.segmenter.architecture == "residual"
+        has_labels = self.segmenter.uses_general_model and self.objective.pseudo_label_weight > 0
         require(
-            has_loss,
-            "objective.motion_weight=0 needs segmenter.architecture=residual, which has pseudo-labels",
+            self.objective.motion_weight > 0 or has_labels,
+            "objective.motion_weight=0 needs pseudo-labels, and so segmenter.architecture=residual",
         )
         whole = self.batch_size % self.num_workers == 0
         require(whole, f"batch_size must be a multiple of num_workers ({self.num_workers})")

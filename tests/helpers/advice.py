@@ -23,6 +23,12 @@ PRINTED_BY: Mapping[str, tuple[str, ...]] = {
     "commands/prepare.py": ("prepare",),
     "cli/jobs.py tracking.uri": (*JOBS, "train", "evaluate"),
     "cli/unfinished.py part": (),  # it names the job that writes an input, with its command
+    "cli/unfinished.py allow_unfinished": (
+        "train",
+        "segment",
+        "evaluate",
+        "export",
+    ),  # they read flow or masks
     "commands/segment": ("segment",),
     "commands/train.py": ("train",),
     "common/": (*JOBS, "train", "evaluate"),
@@ -67,6 +73,8 @@ PRINTED_BY: Mapping[str, tuple[str, ...]] = {
     "formats/flow_reader.py": ("train",),
     "formats/flow_reader.py flow": ("segment", "evaluate"),
     "formats/masks.py": ("segment", "export"),
+    "formats/migrate.py max_frames": ("prepare",),
+    "formats/migrate.py tracks.num_objects": ("segment",),
     "formats/model.py": ("segment", "evaluate", "serve"),
     "formats/model.py segmenter.backbone segmenter.architecture": ("train", "adapt"),
     "formats/record.py": JOBS,
@@ -94,7 +102,7 @@ PRINTED_BY: Mapping[str, tuple[str, ...]] = {
 }
 """The commands that print the messages of the modules whose paths begin so. The longest path counts, and one that is
 followed by options counts first, for these options. None prints what is said to Python programs."""
-NO_MESSAGES = ("config.py", "help_pages.py", "aliases.py", "placement.py", "effects.py")
+NO_MESSAGES = ("config.py", "help_pages.py", "placement.py", "effects.py")
 """They describe or check the options of their own config."""
 
 

@@ -19,9 +19,13 @@ SEGMENT = SegmentPlacement(
 EVALUATE = EvaluatePlacement(score_sequence=ACTOR)
 
 
+STATE = ("decode.spread_frames", "segmenter.photo_layer")
+"""What gwm sets itself, and no command line takes."""
+
+
 def words_of(config: object, prefix: str = "") -> list[str]:
     """A configuration as the words of a command line."""
-    values = flatten(config).items()
+    values = ((key, value) for key, value in flatten(config).items() if key not in STATE)
     return [f"{prefix}{key}={'null' if value is None else value}" for key, value in values]
 
 

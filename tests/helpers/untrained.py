@@ -4,7 +4,7 @@ import torch
 from torch import Tensor
 
 from gwm_model.networks.appearance import unit_patches
-from gwm_model.networks.residual_head import CORRECTION_GAIN
+from gwm_model.networks.residual_maskformer import moving_logits
 from gwm_model.networks.segmenter import Segmenter
 
 
@@ -12,10 +12,13 @@ from gwm_model.networks.segmenter import Segmenter
 def with_edges(segmenter: Segmenter, frames: Tensor) -> Segmenter:
     """The segmenter, changed in place: its logits vary more, and a residual head corrects images like these frames."""
     for name, weights in segmenter.state_dict().items():
-        if name.endswith(("pixel_decoder.output.weight", "pixel_decoder.0.weight", "head.output.weight")):
+        if name.endswith(
+            ("pixel_decoder.output.weight", "head.pixel_decoder.0.weight", "head.output.weight")
+        ):
             weights.mul_(100)
     if (head := segmenter.residual_head) is not None:
         head.gate.learn(unit_patches(segmenter.features(segmenter.resize(frames))[-1]))
-        head.output[-1].weight.normal_(std=0.25)
-        head.output[-1].bias -= segmenter(frames)[:, 1].median() / CORRECTION_GAIN
+        head.maskformer.pixel_decoder[0].weight.mul_(3)
+        for _ in range(3):  # the scenery's region follows the built-in model too, so one shift is not enough
+            head.prior.linear.bias -= moving_logits(segmenter(frames)).median()
     return segmenter

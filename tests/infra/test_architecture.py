@@ -116,7 +116,7 @@ def test_only_one_module_names_the_columns_of_objects() -> None:
         names = words_in_code(path) & columns
         if path.parent == GWM / "extras/demo":
             names.discard("object_ids")  # a rendered `Scene` has a label map of that name
-        if names:
+        if names and path != GWM / "formats/migrate.py":  # it knows the names that earlier versions gave them
             named[path] = names
     assert named == {GWM / "formats/objects.py": set(OBJECT_SCHEMA.names)}
 

@@ -90,7 +90,7 @@ def test_demo_installs_once_and_runs_in_any_folder(checkout: Checkout) -> None:
     (install,) = checkout.calls("pip install")
     assert install.endswith("--constraint infra/constraints.txt --editable .")
     assert [call.split()[-1] for call in checkout.calls("-m pip install")] == ["uv"]
-    assert checkout.calls("demo") == ["demo --paper --output x y"]
+    assert checkout.calls("demo") == ["demo --output x y"]
     second = checkout.run("demo")
     assert (second.returncode, second.stderr) == (0, "")
     assert checkout.calls("pip install") == checkout.calls("-m pip") == checkout.calls("-m venv") == []

@@ -29,8 +29,8 @@ from gwm.resume.verify import verify
 from gwm.training import loop
 from gwm_model.detector import examples
 from tests.helpers.released import LATEST, RELEASED
+from tests.helpers.released_outputs import CLOSED, ROWS, Folder, Row, cases
 from tests.helpers.trainings import skip_sam
-from tests.released.table import CLOSED, ROWS, Folder, Row, cases
 
 pytestmark = pytest.mark.usefixtures("without_ray")
 

@@ -244,7 +244,8 @@ def _as_linear(start: Segmenter) -> tuple[Segmenter, Float[Tensor, " D"]]:
         linear = Segmenter(SegmenterConfig(architecture="unet"))
     size = {"height_px": start.config.height_px, "width_px": start.config.width_px}
     described = replace(start.config.backbone, blocks=backbone.config.blocks)
-    linear.config = SegmenterConfig(architecture="linear", backbone=described, **size)  # type: ignore[arg-type]
+    config = SegmenterConfig(architecture="linear", backbone=described, **size)  # type: ignore[arg-type]
+    linear.config = config.with_sizes(config.head_sizes())
     linear.backbone, linear.head = backbone, LinearProbe(sum(backbone.channels))
     prior = torch.zeros(sum(backbone.channels) + 1)
     probe = start.photo_layer or (start.residual_head.prior if start.residual_head else start.head)

@@ -4,10 +4,11 @@ It is trained on the frames whose backbone features were already computed for th
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.nn import functional as F
 
 from gwm_model.cores import one_thread_each
@@ -15,7 +16,9 @@ from gwm_model.extras.cameras.fitting import fit
 from gwm_model.extras.cameras.teacher import FrameFeatures
 from gwm_model.learning.pseudo_labels import DICE_CELLS, DICE_WEIGHT
 from gwm_model.networks.appearance import unit_patches
-from gwm_model.networks.residual_head import ResidualHead
+from gwm_model.networks.reduced_head import feature_moments
+from gwm_model.networks.residual_head import enlarged
+from gwm_model.networks.residual_maskformer import ResidualMaskFormer, moving_logits
 from gwm_model.scene.background import Map
 
 CameraExamples = Mapping[str, Tensor]
@@ -23,7 +26,7 @@ CameraExamples = Mapping[str, Tensor]
 
 STEPS_FOR_ONE_CAMERA = 100
 """The number of steps grows with the square root of the number of cameras."""
-LEARNING_RATE = 3e-3
+LEARNING_RATE = 2e-2
 GATE_PATCHES = 128
 """The head's gate is fitted to this many random patches of each frame."""
 
@@ -44,7 +47,7 @@ def num_steps(num_cameras: int) -> int:
 
 
 def fit_head(
-    head: ResidualHead, cameras: Sequence[CameraExamples], on_step: Callable[[], None] = lambda: None
+    head: ResidualMaskFormer, cameras: Sequence[CameraExamples], on_step: Callable[[], None] = lambda: None
 ) -> None:
     """Fits a fresh head and its gate to the cameras' examples, on the CPU, with two frames in each step."""
     frames = [
@@ -62,21 +65,26 @@ def fit_head(
             on_step()
             yield pair
 
-    def loss(network: nn.Module, index: int) -> Tensor:
+    def loss(network: Any, index: int) -> Tensor:
         """Returns the cross-entropy plus the weighted Dice loss of one frame."""
         image, maps, mask = (tensor[None].float() for tensor in frames[index])
         features = maps.flatten(1, 2).contiguous(memory_format=torch.channels_last)
-        logits = network([features], image / 255)[:, 1]
-        target = F.adaptive_avg_pool2d(mask, logits.shape[1:])
+        base = enlarged(network.prior.linear(features))
+        logits = moving_logits(network.regions(features, image / 255, base))
+        target = F.adaptive_avg_pool2d(mask, (logits.shape[1], logits.shape[2]))
         probability = logits.sigmoid()
         overlap = (probability * target).sum()
         dice: Tensor = 1 - (2 * overlap + DICE_CELLS) / ((probability + target).sum() + DICE_CELLS)
         return F.binary_cross_entropy_with_logits(logits, target) + DICE_WEIGHT * dice
 
     with one_thread_each(torch.device("cpu")) as mapper:
+        reduction = head.maskformer.reduction
+        moments = reduction.no_moments()
         sampled_patches = []
         for _, maps, _ in frames:
+            moments += feature_moments([maps.flatten(0, 1)[None]])
             patches = unit_patches(maps[-1:])[0]
             sampled_patches.append(patches[random.choice(len(patches), GATE_PATCHES)])
         head.gate.learn(torch.stack(sampled_patches))
+        reduction.fit(moments)
         fit(head, loss, batches(), steps, LEARNING_RATE, mapper)

@@ -134,7 +134,7 @@ GPU computes hundreds a second. Rerun the command to resume or to add videos.
 Common options:
   max_frames=160000       the frame budget, which is spread over the videos;
                           by default, gwm train reads no more than this, and
-                          the paper's model needs about four for each video
+                          four for each video are enough to begin with
   device=cpu              use CPUs even if there is a GPU
   retry_quarantined=true  retry the inputs that failed
 """
@@ -143,14 +143,13 @@ TRAIN = """
 Trains a model on the optical flow of videos, to segment single images.
 
   gwm train flow/ model/
-  gwm train flow/ model/ --config conf/paper/cpu/train.yaml
+  gwm train s3://bucket/flow s3://bucket/model num_workers=8
 
 FLOW   the output of gwm prepare, or a folder of several such outputs
 MODEL  a folder or bucket for the model; default: FLOW-model
 
-The first trains the default model, and the second the paper's. Open
-MODEL/report.html to see whether training helped on videos that it did not see.
-Rerun the command to resume, or with a larger num_steps to train for longer.
+Open MODEL/report.html to see whether training helped on videos that it did not
+see. Rerun the command to resume, or with a larger num_steps to train longer.
 
 Common options:
   num_workers=2           DDP workers on Ray Train, which divide each batch
@@ -257,16 +256,13 @@ Common options:
 DEMO = """
 Runs the whole pipeline on rendered videos, and scores it on new scenes.
 
-  gwm demo --paper
-  gwm demo --paper --videos holiday.mp4 --output holiday
   gwm demo
+  gwm demo --videos holiday.mp4 --output holiday
 
-With --paper, it starts Ray for the paper's method: RAFT's flow, two DDP workers
-and DINO merging. Without, it trains the default model, and also finds objects
-and tracks. Both take some minutes and need no GPU. If weights cannot be
-downloaded, rendered videos get a weaker network, and with yours the demo stops.
-Of your own videos, --paper segments 32 frames. Other videos need another
---output.
+It starts Ray for RAFT's flow, two DDP workers and DINO merging, which takes
+some minutes and needs no GPU. If weights cannot be downloaded, rendered videos
+get a weaker network, and with yours the demo stops. Of your own videos, it
+segments 32 frames. Other videos need another --output.
 """
 
 VERIFY = """

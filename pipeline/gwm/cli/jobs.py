@@ -290,7 +290,7 @@ def _refuse_secrets(options: Mapping[str, object], section: str = "") -> None:
             remedy = (
                 f"set {TRACKING_VARIABLE} on the cluster instead"
                 if section == "tracking."
-                else "name a bucket whose keys the cluster has, or run the command with placement.address"
+                else "name a bucket whose keys the cluster has"
             )
             raise GwmError(
                 f"{section}{name} holds a password or a token, which all of the cluster's users could read: {remedy}."

@@ -170,17 +170,19 @@ def demo(
         str | None, typer.Option("--videos", metavar="PATH", help="Use your videos instead of rendered ones.")
     ] = None,
     debug: Debug = False,
-    paper: Annotated[bool, typer.Option("--paper", help="Run the paper's method, on Ray.")] = False,
+    _paper: Annotated[
+        bool, typer.Option("--paper", hidden=True)
+    ] = False,  # scripts pass it for the same demo
 ) -> int:
     """Runs the whole pipeline on rendered videos, or on the user's."""
-    if paper:  # it starts a Ray of its own, whose settings Ray reads when it is imported
-        os.environ.pop("RAY_ADDRESS", None)
+    # It starts a Ray of its own, whose settings Ray reads when it is imported.
+    os.environ.pop("RAY_ADDRESS", None)
     keep_ray_to_this_machine(None)
     from gwm.formats.output_kinds import check_kind
 
     check_kind("demo", output)
     return _run_and_show(
-        lambda: import_command("demo")(output=output, videos=videos, paper=paper),
+        lambda: import_command("demo")(output=output, videos=videos),
         videos or "rendered videos",
         output,
     )

@@ -76,6 +76,7 @@ NEUTRAL: Mapping[str, Scalar] = {
     "use_teacher": True,
     "keep_empty": False,
     "objective.frame_loss_scale": None,
+    "objective.pseudo_label_weight": 0.5,
     "segmenter.reduced_channels": None,
     "merge.drop_full_masks": True,
     "refine.remove_bars": True,

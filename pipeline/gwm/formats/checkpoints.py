@@ -61,11 +61,6 @@ class Checkpoint:
     name: str
     content: bytes
 
-    @property
-    def has_probe(self) -> bool:
-        """Whether it holds a residual head with a linear probe."""
-        return "weights.head.probe.weight" in _header(self.content)
-
 
 class Checkpoints:
     """The checkpoints in a folder or bucket prefix. Only the two newest that this run wrote or verified are kept."""
@@ -123,8 +118,9 @@ def segmenter_of(output: str, checkpoint: Checkpoint) -> Segmenter:
         )
     stored = load(checkpoint.content)
     weights = {name.removeprefix("weights."): stored[name] for name in stored if name.startswith("weights.")}
-    if checkpoint.has_probe and segmenter.residual_head is not None:
-        segmenter.residual_head.add_probe()
+    segmenter.fit_head_to(weights)
+    if segmenter.residual_head is not None and record.values.get("objective.pseudo_label_weight") == 0:
+        segmenter.forget_meaning_of_regions()
     needed = {name for name in trained_weights(segmenter) if not name.startswith("instance_head.")}
     if missing := needed - weights.keys():
         raise GwmError(

@@ -48,19 +48,19 @@ UNITS_FILE = "flow-units.txt"
 """The file in a training's output that lists the flow shards that it started with, one per line."""
 MIN_STEPS, MAX_STEPS = 800, 20_000
 """Bounds of the default step count. Small datasets need the minimum; above the paper's 20,000, nothing was measured."""
-MIN_STEPS_WITH_PROBE = 300
-"""The lower minimum step count for the default head, whose linear probe has converged by then."""
+MIN_RESIDUAL_STEPS = 300
+"""The lower minimum step count for the default head, which starts from the built-in model."""
 STEP_FRAMES = 8
 """The batch size for which these numbers of steps were chosen."""
 
 
-def steps_for(num_frames: int, *, has_probe: bool = False, batch_size: int = STEP_FRAMES) -> int:
+def steps_for(num_frames: int, *, is_residual: bool = False, batch_size: int = STEP_FRAMES) -> int:
     """Returns the default number of training steps: one per frame within fixed bounds, and fewer for larger batches.
 
     The minimum holds for any batch size, because it is the number of updates that the heads need to converge.
     """
     num_steps = math.ceil(min(num_frames, MAX_STEPS) * STEP_FRAMES / batch_size)
-    return max(MIN_STEPS_WITH_PROBE if has_probe else MIN_STEPS, num_steps)
+    return max(MIN_RESIDUAL_STEPS if is_residual else MIN_STEPS, num_steps)
 
 
 def fraction_read(num_frames: int, num_steps: int, batch_size: int) -> float:

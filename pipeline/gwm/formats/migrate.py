@@ -49,8 +49,6 @@ KEYS = (
     "stamps",
 )
 """The keys of dataset.json that mean today what they always meant."""
-CONTINUED_ARCHITECTURES = frozenset({"residual", "maskformer", "unet", "linear"})
-"""An unfinished training of 0.1.0 goes on only with these. Remove one when its checkpoints no longer fit."""
 RESIDUAL_OPTIONS = {
     "segmenter.backbone.name": "vit_small_patch14_dinov2.lvd142m",
     "segmenter.backbone.blocks": "[7, 11]",
@@ -117,13 +115,31 @@ def _training_goes_on(record: Mapping[str, Any], output: str) -> bool:
     """Whether the checkpoints and labels of a model's output fit today's training."""
     config = record["config"]
     architecture = _architecture(config)
-    if architecture not in CONTINUED_ARCHITECTURES and not storage.exists(storage.join(output, CONFIG_FILE)):
+    if not _has_model(output) and _trains_replaced_head(config, output):
         return False
     if record.get("frame_shape"):
         return True
     # Until that flag, only the residual head was trained in the frames' shape. An initial model may have another head.
     has_initial_model = config.get("initial_model_sha256") or config.get("model_sha256")
     return architecture == "residual" and not has_initial_model and _has_receipts(output)
+
+
+def _has_model(output: str) -> bool:
+    return storage.exists(storage.join(output, CONFIG_FILE))
+
+
+def _trains_replaced_head(config: Mapping[str, Any], output: str) -> bool:
+    """Whether an unfinished model's output has begun to train one of the two heads that the default head replaced."""
+    if "segmenter.architecture" not in config:  # gwm distill, which may train a teacher
+        teacher = storage.join(output, "teacher")
+        return storage.exists(storage.join(teacher, ownership.RECORD)) and not _has_model(teacher)
+    trains_on_flow = "flow" in config or storage.exists(storage.join(output, "work/flow", ownership.RECORD))
+    return trains_on_flow and (_architecture(config) == "residual" or is_of_former_cpu_config(config))
+
+
+def is_of_former_cpu_config(config: Mapping[str, Any]) -> bool:
+    """Whether a training's recorded options are those that conf/paper/cpu/train.yaml had in 0.1.0."""
+    return config.get("segmenter.backbone.features") == "keys" and "segmenter.reduced_channels" in config
 
 
 def _architecture(config: Mapping[str, Any]) -> str:

@@ -21,7 +21,6 @@ from gwm.config import EvaluateConfig, SegmentConfig
 from gwm.formats import ownership
 from gwm.formats.masks import MaskRow
 from gwm.formats.model_limits import check_description_size, check_segmenter_size
-from gwm.formats.record import DatasetRecord
 from gwm.inputs.kinds import Source, member_at
 from gwm.io import storage
 from gwm_model.config import (
@@ -443,8 +442,8 @@ def _uses_merger(merge: MergeConfig, merges: Callable[[], bool]) -> bool:
         return False
     if not (is_needed := merges()):
         say_once(
-            "gwm: merge.features=backbone is ignored, because this model predicts the object directly. Only "
-            "segmenter.architecture=maskformer and unet have regions to merge."
+            "gwm: merge.features=backbone is ignored, because this model needs no other features to find the object. "
+            "It is for models that were trained without pseudo-labels."
         )
     return is_needed
 
@@ -467,10 +466,3 @@ def _sha256(folder: Path) -> str:
         with (folder / name).open("rb") as file:
             digest.update(hashlib.file_digest(file, "sha256").digest())
     return digest.hexdigest()
-
-
-def with_original_architecture(segmenter: SegmenterConfig, existing: DatasetRecord | None) -> SegmenterConfig:
-    """Resolves `architecture=auto` to MaskFormer if an existing output was started with that."""
-    was_maskformer = existing is not None and existing.text("segmenter.architecture") == "maskformer"
-    is_kept = was_maskformer and segmenter.architecture == "auto"
-    return replace(segmenter, architecture="maskformer") if is_kept else segmenter

@@ -24,5 +24,5 @@ def check_segmenter_size(config: Mapping[str, Any], subject: str) -> None:
         "backbone.blocks": (max(config.get("backbone", {}).get("blocks") or [0]), MAX_MODEL_LAYERS - 1),
     }
     for name, (size, limit) in sizes.items():
-        if size > limit:
+        if size != "auto" and size > limit:
             raise GwmError(f"{subject} has {name}={size}, and gwm takes up to {limit:,}.")

@@ -23,7 +23,6 @@ from pathlib import Path
 from typing import Any, BinaryIO, TypeVar, cast
 
 import fsspec
-import pyarrow.fs
 from fsspec.core import split_protocol
 from fsspec.spec import AbstractBufferedFile
 
@@ -486,20 +485,3 @@ def local_weights(weights: str) -> Iterator[str]:
     else:
         with local_copy(weights) as path:
             yield str(path)
-
-
-def arrow_filesystem(url: str) -> tuple[pyarrow.fs.FileSystem, str]:
-    """Returns a URL's file system in the form that Arrow and Ray accept, and the path inside it."""
-    filesystem, path = open_filesystem(url)
-    if is_local(url):
-        return pyarrow.fs.LocalFileSystem(), path
-    return pyarrow.fs.PyFileSystem(_ArrowHandler(filesystem)), path
-
-
-class _ArrowHandler(pyarrow.fs.FSSpecHandler):  # type: ignore[misc]
-    """Makes Arrow read files through `open_read`, with its retries."""
-
-    def open_input_file(self, path: str) -> pyarrow.PythonFile:
-        return pyarrow.PythonFile(open_read(self.fs.unstrip_protocol(path)), mode="r")
-
-    open_input_stream = open_input_file

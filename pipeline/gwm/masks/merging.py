@@ -8,6 +8,8 @@ from gwm.engine.job_run import JobRun
 from gwm.formats.model import model_description
 
 METHODS = {"exact": "normalised cut", "scikit_learn": "spectral clustering"}
+BY_MOTION = "cut between objects and scenery"
+"""The name of the default head's method."""
 
 
 def record_merging(running: JobRun) -> dict[str, Any]:
@@ -24,14 +26,24 @@ def _describe_merging(job: Job[SegmentConfig]) -> dict[str, Any]:
     """
     with model_description(str(job.config.model)) as description:
         segmenter = description.get("segmenter", {})
-    if segmenter.get("architecture") not in ("maskformer", "unet"):
+        has_moving_regions = segmenter.get("architecture") == "residual" and "usual_border" not in description
+    if segmenter.get("architecture", "linear") == "linear" or (
+        has_moving_regions and segmenter["num_masks"] == 2
+    ):
         return {"method": "none"}
     merge = job.config.merge
+    own_features = f"{segmenter['backbone']['features']} of {segmenter['backbone']['name']}"
+    if has_moving_regions:
+        return {
+            "method": BY_MOTION,
+            "regions": segmenter["num_masks"],
+            "features": own_features,
+            "affinity": "patches",
+        }
     if merge.features == "backbone":
         features = f"{merge.backbone.features} of {merge.backbone.name}"
-    elif segmenter["architecture"] == "maskformer":
-        backbone = segmenter["backbone"]
-        features = f"{backbone['features']} of {backbone['name']}"
+    elif segmenter["architecture"] != "unet":
+        features = own_features
     else:
         return {"method": "contact with the border", "regions": segmenter["num_masks"]}
     by_patches = "reduced_channels" in segmenter and merge.allows_patches

@@ -22,6 +22,7 @@ from gwm.formats.validation import what_to_expect
 from gwm.inputs.kinds import Source
 from gwm.inputs.lists import name_today
 from gwm.io import storage
+from gwm.masks.merging import BY_MOTION
 from gwm.media.legend import class_colours
 from gwm.report.draw import draw_samples
 from gwm.report.page import NAME, Report, Sample, update_report
@@ -109,7 +110,9 @@ def _segment_report(
     legend = class_colours([category.name for category in dataset.record.classes])
     samples = [mask_to_draw(row, inputs, legend) for row in rows]
     merging = summary.get("merging", {})
-    if job.model and "regions" in merging and not config.write_segments:
+    # The default head's regions explain little of its masks, and are not worth loading the network for.
+    explains_masks = "regions" in merging and merging["method"] != BY_MOTION
+    if job.model and explains_masks and not config.write_segments:
         samples = with_regions(samples, job.model, config)
     are_frames = all(row.frame_index is not None for row in rows)  # one process decodes on from the last
     num_images, num_quarantined = summary["dataset"]["num_rows"], summary["units"]["quarantined"]

@@ -19,17 +19,19 @@ from jaxtyping import Float
 from torch import Tensor
 from torch.nn import functional as F
 
+from gwm.common.once import Once
 from gwm.config import TrainConfig
 from gwm.formats.flow_reader import FlowDataset, Frame, FrameReader
 from gwm.io.listing import in_order
 from gwm.roi import RegionsOfInterest
 from gwm.training.label_store import LabelStore
 from gwm.training.pseudo_labels import Cues, PseudoLabels
-from gwm.training.sample_cache import CachedFrame, SampleCache
+from gwm.training.sample_cache import CachedFrame, SampleCache, nameless_file
+from gwm.training.shapes import MAX_SHAPES, FrameShapes, Size
 from gwm_model.bars import WHOLE, Content, find_content
 from gwm_model.config import InferencePrecision, ObjectiveConfig
 from gwm_model.cores import one_thread_each
-from gwm_model.images import Image, anchor_positions
+from gwm_model.images import Image, batches_by_key
 from gwm_model.learning.labeller import prior_of, without_overlays
 from gwm_model.learning.motion_agreement import is_label_reliable
 from gwm_model.learning.pseudo_labels import NO_LABEL
@@ -39,8 +41,6 @@ from gwm_model.networks.segmenter import Segmenter
 
 READERS = 16
 """Minimum number of threads that prefetch frames, and so of concurrent requests to a bucket."""
-SHAPES_COMPARED = 15
-"""The input size follows the median aspect ratio of this many frames."""
 
 T = TypeVar("T")
 
@@ -94,11 +94,15 @@ class BatchLoader:
         self.segmenter = segmenter
         self.cache = cache
         self.device = next(segmenter.parameters()).device
-        self.input_size = self._choose_input_size()
-        self.mask_size = output_size(segmenter, self.input_size)
-        self.backbone_pass = BackbonePass(segmenter, config, self.input_size)
-        store = LabelStore(config.output if stores_labels else None, self.mask_size)
-        self.pseudo_labels = PseudoLabels(self.reader, self.mask_size, self.device, store)
+        self.shapes = FrameShapes.of(self.reader, segmenter, config.objective)
+        self._caches = {self.shapes.usual_mask: cache}
+        """The cache for each size of masks. Only that of the usual shape is shared between ranks."""
+        self.backbone_pass = BackbonePass(segmenter, config, self.shapes)
+        self.label_store = LabelStore(config.output if stores_labels else None)
+        self.pseudo_labels = Once[Size, PseudoLabels](
+            lambda mask_size: PseudoLabels(self.reader, mask_size, self.device, self.label_store), MAX_SHAPES
+        )
+        """Returns what computes the pseudo-labels of frames whose masks have a given size."""
         self._cues: dict[int, Cues] = {}
         """The labeller's input cues of frames that were prefetched for a GPU, by frame id."""
         self._reading: dict[int, Future[Frame]] = {}
@@ -111,17 +115,6 @@ class BatchLoader:
         """Ids of validation frames; batches use the preceding frame instead, except in datasets of single frames."""
         self.probe_weights: npt.NDArray[np.float32] | None = None
         """Each video's loss weight for each validation probe; see `VideoSplit.probe_weights`."""
-
-    def _choose_input_size(self) -> tuple[int, int]:
-        """Returns the input size, in the frames' median aspect ratio as in inference. The paper's code has one size."""
-        if self.config.objective.is_published and self.segmenter.residual_head is None:
-            return self.segmenter.input_size()
-        sizes = []
-        for frame_id in anchor_positions(self.flow.num_frames, SHAPES_COMPARED):
-            image = self.reader.read(frame_id).image
-            height_px, width_px = find_content(image).crop(image).shape[:2]
-            sizes.append(self.segmenter.inputs().for_image(height_px, width_px))
-        return sorted(sizes)[len(sizes) // 2]
 
     def batches(self, batch_size: int, first_step: int, share: Share) -> Generator[TrainBatch]:
         """Yields batches endlessly from `first_step`; rank r of w takes frames r, r + w, ... of each global batch."""
@@ -164,7 +157,7 @@ class BatchLoader:
         """Starts reading the frames that are not cached; returns their futures by frame id."""
         frames = {}
         for frame_id in dict.fromkeys(ids):
-            if self.cache.holds(frame_id):
+            if self._cache_with(frame_id):
                 continue
             future = self._reading.get(frame_id)
             if future is None:
@@ -178,26 +171,44 @@ class BatchLoader:
         frame = self.reader.read(frame_id)
         if not self._may_need_label(frame, frame_id):
             return frame
-        stored_label = self.pseudo_labels.store.get(frame_id)  # the store keeps it in memory for the batch
+        picture, flows = without_bars(frame, self.config)
+        mask_size = self.shapes.mask_size(picture)
+        stored_label = self.label_store.get(frame_id, mask_size)  # the store keeps it in memory for the batch
         if stored_label is None and self.device.type != "cpu":
-            picture, flows = without_bars(frame, self.config)
-            self._cues[frame_id] = self.pseudo_labels.cues(frame_id, picture, flows)
+            self._cues[frame_id] = self.pseudo_labels(mask_size).cues(frame_id, picture, flows)
         return frame
 
     def batch(
         self, ids: list[int], step: int = 0, share: Share = ALL, frames: Frames = NO_FRAMES
     ) -> TrainBatch:
         """Returns one rank's part of the batch of `step`, on the CPU; reads any frame not prefetched in `frames`."""
+        usual, *others = (part for _, part in self.batch_by_shape(ids, step, share, frames))
+        return replace(usual, other_shapes=others)
+
+    def batch_by_shape(
+        self, ids: list[int], step: int = 0, share: Share = ALL, frames: Frames = NO_FRAMES
+    ) -> list[tuple[list[int], TrainBatch]]:
+        """Returns the frames of `batch` as one batch for each shape, with their ids."""
         rank_ids = share.part(ids)
         samples = self._load_samples(rank_ids, frames)
         self._forget_prefetched(rank_ids)
 
         slots = share.part(range(len(ids)))
-        flows = [self.shown_flow(sample, step, slot) for sample, slot in zip(samples, slots, strict=True)]
+        parts = []
+        for rows in _rows_by_shape([sample.pseudo_label.shape for sample in samples]):
+            part_ids = [rank_ids[row] for row in rows]
+            flows = [self.shown_flow(samples[row], step, slots[row]) for row in rows]
+            parts.append((part_ids, self._stacked(part_ids, [samples[row] for row in rows], flows, step)))
+        return parts
+
+    def _stacked(
+        self, ids: Sequence[int], samples: Sequence[CachedFrame], flows: Sequence[np.ndarray], step: int
+    ) -> TrainBatch:
+        """Stacks samples of one shape into a batch."""
         features_by_layer = zip(*(sample.features for sample in samples), strict=True)
         probe_weights = None
         if self.probe_weights is not None:
-            probe_weights = torch.from_numpy(self.probe_weights[self.videos_of(rank_ids)])
+            probe_weights = torch.from_numpy(self.probe_weights[self.videos_of(ids)])
         return TrainBatch(
             images=_stack([sample.image for sample in samples]),
             features=[_stack(maps) for maps in features_by_layer],
@@ -209,11 +220,28 @@ class BatchLoader:
 
     def _load_samples(self, ids: Sequence[int], frames: Frames) -> list[CachedFrame]:
         """Returns the samples of some frames through the cache; those that it lacks are computed together."""
-        missing = [frame_id for frame_id in dict.fromkeys(ids) if not self.cache.holds(frame_id)]
+        caches = {frame_id: self._cache_with(frame_id) for frame_id in ids}
+        missing = [frame_id for frame_id, cache in caches.items() if cache is None]
         computed: dict[int, CachedFrame] = {}
         if missing:
             computed = dict(zip(missing, self.compute_samples(missing, frames), strict=True))
-        return [self.cache.get(frame_id, make=computed.__getitem__) for frame_id in ids]
+        samples = []
+        for frame_id in ids:
+            cache = caches[frame_id] or self.cache_for(computed[frame_id])
+            samples.append(cache.get(frame_id, make=computed.__getitem__))
+        return samples
+
+    def _cache_with(self, frame_id: int) -> SampleCache | None:
+        """Returns the cache that holds a frame, if there is one."""
+        return next((cache for cache in [*self._caches.values()] if cache.holds(frame_id)), None)
+
+    def cache_for(self, sample: CachedFrame) -> SampleCache:
+        """Returns the cache for samples of this shape."""
+        height, width = sample.pseudo_label.shape
+        if (height, width) not in self._caches:
+            file = nameless_file(self.config.cache.directory)
+            self._caches[height, width] = SampleCache(file, self.cache.max_bytes)
+        return self._caches[height, width]
 
     def _forget_prefetched(self, ids: Sequence[int]) -> None:
         for frame_id in ids:
@@ -262,23 +290,18 @@ class BatchLoader:
         """Crops letterboxing, resizes frames and computes their features; frames with an id get a pseudo-label."""
         contents = [_content_to_keep(frame, self.config) for frame in frames]
         pictures = [content.crop(frame.image) for content, frame in zip(contents, frames, strict=True)]
-        images, maps = self.backbone_pass(pictures)
-        # Contiguous as in the cache: from another layout a convolution computes other last bits.
-        features = [layer.half().cpu().contiguous().numpy() for layer in maps]
-        pixels = images.byte().cpu().numpy()
-
         samples = []
-        for row, (frame, frame_id) in enumerate(zip(frames, ids, strict=True)):
-            stored_flow = contents[row].crop_maps(frame.flow)
-            flow, label = self._flow_and_label(
-                frame, frame_id, pictures[row], stored_flow, maps_of_frame(maps, row)
-            )
+        passes = self.backbone_pass(pictures)
+        for frame, frame_id, content, (image, maps) in zip(frames, ids, contents, passes, strict=True):
+            stored_flow = content.crop_maps(frame.flow)
+            flow, label = self._flow_and_label(frame, frame_id, content.crop(frame.image), stored_flow, maps)
             roi = None if frame_id is None else self.region_of_interest(frame_id, frame)
             if roi is not None:
                 flow, label = _restrict_to_roi(flow, label, roi)
             sample = CachedFrame(
-                image=pixels[row],
-                features=[layer[row] for layer in features],
+                image=image.byte().cpu().numpy(),
+                # Contiguous as in the cache: from another layout a convolution computes other last bits.
+                features=[layer[0].half().cpu().contiguous().numpy() for layer in maps],
                 flow=flow.half().numpy(),
                 has_flow=frame.has_flow,
                 pseudo_label=label,
@@ -298,15 +321,16 @@ class BatchLoader:
 
         `picture` and `stored_flow` are the frame's without letterboxing, and `maps` are its backbone features.
         """
-        flow = flow_for_loss(torch.from_numpy(stored_flow), self.mask_size, self.config.objective)
-        no_label = np.full(self.mask_size, NO_LABEL, np.int8)
+        mask_size = self.shapes.mask_size(picture)
+        flow = flow_for_loss(torch.from_numpy(stored_flow), mask_size, self.config.objective)
+        no_label = np.full(mask_size, NO_LABEL, np.int8)
         if frame_id is None or not self._may_need_label(frame, frame_id):
             return flow, no_label
         if not self._is_label_used(flow[torch.tensor(frame.has_flow)]):
             return flow, no_label
 
-        prior = prior_of(self.general_probe, maps, self.mask_size)
-        label, is_overlay = self.pseudo_labels.label(
+        prior = prior_of(self.general_probe, maps, mask_size)
+        label, is_overlay = self.pseudo_labels(mask_size).label(
             frame_id, picture, stored_flow[frame.has_flow], prior, self._cues.get(frame_id)
         )
         is_on_mask_grid = flow.shape[2:] == is_overlay.shape  # an objective may have a size of its own
@@ -357,28 +381,37 @@ class BatchLoader:
 
 
 class BackbonePass:
-    """Resizes frames to one input size, and passes them through the backbone if that is frozen."""
+    """Resizes frames to their input size, and passes them through the backbone if that is frozen."""
 
-    def __init__(self, segmenter: Segmenter, config: TrainConfig, input_size: tuple[int, int]) -> None:
+    def __init__(self, segmenter: Segmenter, config: TrainConfig, shapes: FrameShapes) -> None:
         self.segmenter = segmenter
-        self.input_size = input_size
+        self.shapes = shapes
         self.device = next(segmenter.parameters()).device
         self.precision: InferencePrecision = config.precision
         if config.int8_features:
             self.precision = inference_precision(segmenter, self.device, config.precision)
 
     @torch.no_grad()
-    def __call__(self, pictures: Sequence[Image]) -> tuple[Tensor, list[Tensor]]:
-        """Returns the resized images [N, 3, h, w], rounded to 0..255, and a frozen backbone's feature maps."""
-        images = torch.cat([self._resized(picture) for picture in pictures])
+    def __call__(self, pictures: Sequence[Image]) -> list[tuple[Tensor, list[Tensor]]]:
+        """Returns each resized image [3, h, w], rounded to 0..255, and a frozen backbone's maps as a batch of one."""
+        sizes = [self.shapes.input_size(picture) for picture in pictures]
         backbone = self.segmenter.backbone
-        with autocast(self.device, self.precision):
-            maps = self.segmenter.features(images / 255.0) if backbone and backbone.config.frozen else []
-        return images, maps
+        by_row: dict[int, tuple[Tensor, list[Tensor]]] = {}
+        for rows in _rows_by_shape(sizes):
+            images = torch.cat([self._resized(pictures[row], sizes[row]) for row in rows])
+            with autocast(self.device, self.precision):
+                maps = self.segmenter.features(images / 255.0) if backbone and backbone.config.frozen else []
+            by_row |= {row: (images[index], maps_of_frame(maps, index)) for index, row in enumerate(rows)}
+        return [by_row[row] for row in range(len(pictures))]
 
-    def _resized(self, picture: Image) -> Tensor:
+    def _resized(self, picture: Image, size: Size) -> Tensor:
         pixels = torch.from_numpy(np.ascontiguousarray(picture.transpose(2, 0, 1)))[None].to(self.device)
-        return self.segmenter.resize(pixels, self.input_size).mul(255.0).round().clamp(0, 255)
+        return self.segmenter.resize(pixels, size).mul(255.0).round().clamp(0, 255)
+
+
+def _rows_by_shape(shapes: Sequence[tuple[int, ...]]) -> Iterator[list[int]]:
+    """Yields the indices of the frames of each shape."""
+    return batches_by_key(dict(enumerate(shapes)), len(shapes))
 
 
 def without_bars(frame: Frame, config: TrainConfig) -> tuple[Image, np.ndarray]:
@@ -450,12 +483,3 @@ def flow_for_loss(
     if objective.flow_resize == "centre":
         return F.interpolate(flow, size=size, mode="nearest-exact")
     return F.interpolate(flow, size=size, mode="bilinear", antialias=True)
-
-
-@torch.no_grad()
-def output_size(segmenter: Segmenter, input_size: tuple[int, int] | None = None) -> tuple[int, int]:
-    """Returns the height and width of the segmenter's logits."""
-    device = next(segmenter.parameters()).device
-    height_px, width_px = input_size or segmenter.input_size()
-    logits, _ = segmenter.forward_resized(torch.zeros(1, 3, height_px, width_px, device=device))
-    return logits.shape[2], logits.shape[3]

@@ -11,12 +11,15 @@ from torch.nn import functional as F
 
 from gwm.training.batches import BatchLoader, Share, maps_of_frame
 from gwm.training.ranks import summed
+from gwm.training.reduction import fit_on_all_ranks
 from gwm.training.split import VideoSplit
 from gwm_model.images import anchor_positions
 from gwm_model.learning.pseudo_labels import NO_LABEL, SURE
 from gwm_model.networks.appearance import unit_patches
 from gwm_model.networks.heads import joined
+from gwm_model.networks.reduced_head import feature_moments
 from gwm_model.networks.residual_head import ResidualHead
+from gwm_model.networks.residual_maskformer import ResidualMaskFormer
 
 GATE_FRAMES = 192
 """The usual number of frames to which the gates are fitted."""
@@ -59,13 +62,15 @@ def gate_frames(loader: BatchLoader) -> list[int]:
 
 
 def fit_gates(
-    head: ResidualHead,
+    head: ResidualMaskFormer,
     loader: BatchLoader,
     share: Share,
     split: VideoSplit | None,
     report: Callable[[int, int], None],
 ) -> None:
-    """Fits the head's k-means centres of training scenes and objects to sample frames; all ranks get the same."""
+    """Fits a new head's principal components, and any head's k-means centres of scenes and objects, on all ranks."""
+    reduction = head.maskformer.reduction
+    moments = reduction.no_moments()
     ids = gate_frames(loader)
     samples = _zero_samples(head, len(ids), loader.device)
     rank_rows = share.part(range(len(ids)))
@@ -75,13 +80,18 @@ def fit_gates(
         report(number * len(ids) // num_batches, len(ids))
         # A batch's frames are far apart, or several cores would compute one clip's background.
         rows = rank_rows[number::num_batches]
-        batch = loader.batch([ids[row] for row in rows])
-        for index, row in enumerate(rows):
-            label = None if batch.pseudo_labels is None else batch.pseudo_labels[index]
-            _fill_row(samples, row, maps_of_frame(batch.features, index), label)
+        row_by_id = {ids[row]: row for row in rows}
+        for part_ids, batch in loader.batch_by_shape([*row_by_id]):
+            for index, frame_id in enumerate(part_ids):
+                label = None if batch.pseudo_labels is None else batch.pseudo_labels[index]
+                _fill_row(samples, row_by_id[frame_id], maps_of_frame(batch.features, index), label)
+            if reduction.is_new:
+                moments += feature_moments([maps.to(loader.device) for maps in batch.features])
     # The rows of other ranks are still zero, so the sum gives every rank all rows.
     for tensor in samples:
         summed(tensor, share)
+    if reduction.is_new:
+        fit_on_all_ranks(reduction, moments, share)
 
     head.gate.learn(samples.scenes, may_widen=head.probe is None)
     _fit_object_gates(head, samples, loader.videos_of(ids), loader.flow.num_recordings(), split)

@@ -86,7 +86,7 @@ class HeldOutVideos:
 
     @cached_property
     def _batches(self) -> list[tuple[list[int], TrainBatch]]:
-        """The ids and batches of the validation frames; the frames of a batch are of one fold."""
+        """The ids and batches of the validation frames; the frames of a batch are of one fold and one shape."""
         ids = compared_frames(self.loader)
         if self._split.holds_out:
             self.loader.held_out = frozenset(ids)  # so they get pseudo-labels with any head
@@ -95,7 +95,7 @@ class HeldOutVideos:
         for fold in np.unique(folds):
             fold_ids = np.array(ids)[folds == fold].tolist()
             ids_by_batch.extend(in_lists(fold_ids, BATCH_FRAMES))
-        return [(batch_ids, self.loader.batch(batch_ids)) for batch_ids in ids_by_batch]
+        return [part for batch_ids in ids_by_batch for part in self.loader.batch_by_shape(batch_ids)]
 
     def compare(self) -> HeldOutComparison | None:
         """Compares the current model with the built-in one; returns None if nothing moves in the held-out frames."""

@@ -11,7 +11,9 @@ from gwm.common.fingerprint import flatten
 from gwm.config import TrainConfig
 from gwm.formats.model import Model, fresh_segmenter
 from gwm_model.config import SegmenterConfig
+from gwm_model.networks.residual_maskformer import ResidualMaskFormer
 from gwm_model.networks.segmenter import Segmenter, reconfigured
+from gwm_model.networks.two_region_head import TwoRegionHead
 
 MAY_DIFFER = ("height_px", "width_px", "backbone.frozen", "backbone.patch_stride_px")
 """Segmenter options that may differ from `initial_model`, as its weights' shapes and meaning do not depend on them."""
@@ -24,7 +26,9 @@ def initial_segmenter(config: TrainConfig, model: Model | None) -> Segmenter:
             torch.manual_seed(config.seed)
             return fresh_segmenter(config.segmenter)
     segmenter = copy.deepcopy(model.segmenter())
-    changes = _changed_options(config.segmenter, segmenter.config)
+    if isinstance(segmenter.head, TwoRegionHead):
+        _replace_head(segmenter, segmenter.head, config.seed)
+    changes = _changed_options(config.segmenter, segmenter.config, model.segmenter().config)
     _check_changes(changes, segmenter.config, model.url)
     if not changes:
         return segmenter
@@ -32,17 +36,27 @@ def initial_segmenter(config: TrainConfig, model: Model | None) -> Segmenter:
         return reconfigured(segmenter, _with_changes(segmenter.config, changes))
 
 
-def _changed_options(requested: SegmenterConfig, stored: SegmenterConfig) -> dict[str, Any]:
-    """Returns the requested options that differ from both the model's and the defaults, by their dotted names.
+def _replace_head(segmenter: Segmenter, stored: TwoRegionHead, seed: int) -> None:
+    """Gives a segmenter a new default head in place of one that cannot be trained. It keeps that one's linear probe."""
+    sizes = SegmenterConfig(architecture="residual").head_sizes()
+    with torch.random.fork_rng([]):
+        torch.manual_seed(seed)
+        head = ResidualMaskFormer(stored.channels, sizes, stored.prior)
+    head.probe = stored.probe
+    segmenter.head = head
+    segmenter.config = segmenter.config.with_sizes(sizes)
+
+
+def _changed_options(requested: SegmenterConfig, *unchanged: SegmenterConfig) -> dict[str, Any]:
+    """Returns the requested options that differ from the `unchanged` configs and the defaults, by dotted name.
 
     A default value counts as not given, so that nobody has to repeat the model's options.
     """
-    stored_options = flatten(stored)
-    defaults = flatten(SegmenterConfig())
+    known = [flatten(config) for config in (*unchanged, SegmenterConfig())]
     changes = {
         key: value
         for key, value in flatten(requested).items()
-        if value not in (stored_options[key], defaults[key])
+        if all(value != options[key] for options in known)
     }
     changes.pop("backbone.weights", None)  # the model brings its weights
     return changes

@@ -37,7 +37,7 @@ from gwm_model.detector.labels.sam import (
     labels_for_scoring,
 )
 from gwm_model.detector.objects import Instance
-from gwm_model.images import Image, digest_of, downscaled_size, resize_image
+from gwm_model.images import Image, digest_of, downscaled_size, resize_image, resize_map
 from gwm_model.learning.pseudo_labels import NO_LABEL
 from gwm_model.postprocessing.sam import QUICK_SIDE_PX, Sam, load_sam
 
@@ -190,12 +190,19 @@ class InstanceLabeller:
         """Returns the image and the pseudo-label of those of this rank's frames that have one."""
         labelled = {}
         for batch_ids in in_lists(self._share.part(frame_ids), self._loader.config.batch_size):
-            batch = self._loader.batch(batch_ids)
-            pseudo_labels = cast("Tensor", batch.pseudo_labels)
-            for frame_id, image, pseudo_label in zip(batch_ids, batch.images, pseudo_labels, strict=True):
-                if pseudo_label.min() != NO_LABEL:
-                    labelled[frame_id] = image.permute(1, 2, 0).contiguous().numpy(), pseudo_label.numpy()
+            for ids, batch in self._loader.batch_by_shape(batch_ids):
+                pseudo_labels = cast("Tensor", batch.pseudo_labels)
+                for frame_id, image, pseudo_label in zip(ids, batch.images, pseudo_labels, strict=True):
+                    if pseudo_label.min() != NO_LABEL:
+                        labelled[frame_id] = self._in_usual_shape(image, pseudo_label)
         return labelled
+
+    def _in_usual_shape(self, image: Tensor, pseudo_label: Tensor) -> tuple[Image, np.ndarray]:
+        """Stretches a frame and its pseudo-label to the usual shape, since all of the head's samples share batches."""
+        shapes = self._loader.shapes
+        pixels = resize_image(image.permute(1, 2, 0).contiguous().numpy(), *shapes.usual_input)
+        label = resize_map(pseudo_label.numpy(), shapes.usual_mask)
+        return pixels, label.round().astype(np.int8)
 
     def _with_motion(self, frame_ids: Sequence[int]) -> dict[int, np.ndarray]:
         """Returns those of the frames' pseudo-labels that have a component."""

@@ -333,13 +333,19 @@ class InstanceTraining:
         return {slot: samples[first :: len(slots)] for first, slot in enumerate(slots)}
 
     def _whole_frame_samples(self, labels: Labels, indices: Sequence[int]) -> Iterator[HeadSample]:
-        """Yields the samples of unchanged frames, whose features the segmenter's training has cached."""
+        """Yields the samples of unchanged frames. Those of the usual shape have their features in the cache."""
+        loader = self._loader
         for batch_indices in in_lists(indices, self._config.batch_size):
-            batch = self._loader.batch([labels.frame_ids[index] for index in batch_indices])
-            batch_features = joined(batch.features).to(self._loader.device)
-            for index, features in zip(batch_indices, batch_features, strict=True):
-                targets = targets_of(labels.frames[index], features.shape[1:])
-                yield HeadSample.of(features, targets)
+            cached = {}
+            for ids, batch in loader.batch_by_shape([labels.frame_ids[index] for index in batch_indices]):
+                if batch.images.shape[2:] == loader.shapes.usual_input:
+                    cached = dict(zip(ids, joined(batch.features).to(loader.device), strict=True))
+            for index in batch_indices:
+                features = cached.get(labels.frame_ids[index])
+                if features is None:
+                    yield from make_samples(self._extractor, labels.frames.__getitem__, [index])
+                else:
+                    yield HeadSample.of(features, targets_of(labels.frames[index], features.shape[1:]))
 
     def _composite(self, labels: Labels, round_number: int, index: int) -> LabelledImage:
         """Pastes cut-out objects onto a frame, with random draws that follow from the seed, the round and the index."""

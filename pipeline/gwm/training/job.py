@@ -27,8 +27,9 @@ from gwm.formats.flow_reader import (
     open_training_flow,
     steps_for,
 )
-from gwm.formats.model import Model, with_original_architecture, write_segmenter
-from gwm.formats.record import DatasetRecord, read_record, update_record
+from gwm.formats.migrate import is_of_former_cpu_config
+from gwm.formats.model import Model, write_segmenter
+from gwm.formats.record import DatasetRecord, closed_error, read_record, update_record
 from gwm.io import config_paths, storage
 from gwm.tracking.registered_model import copy_segmenter, is_builtin, is_named, model_folder
 from gwm.training.initial import initial_segmenter
@@ -37,11 +38,12 @@ from gwm.training.label_job import compute_labels
 from gwm.training.log import Listener, TrainingLog
 from gwm.training.loop import TrainJob, published_state, train_worker
 from gwm.training.ranks import Ranks
-from gwm.training.recipe import with_recipe
+from gwm.training.recipe import expects_residual_head, with_auto_options, with_recipe_steps
 from gwm.training.split import VideoSplit, split_videos, with_recordings
 from gwm.training.steps import set_up_training
-from gwm_model.config import CONFIG_FILE, BackboneConfig
+from gwm_model.config import CONFIG_FILE
 from gwm_model.networks.segmenter import Segmenter
+from gwm_model.networks.two_region_head import TwoRegionHead
 
 Start = Literal["new", "resumed", "extended", "finished"]
 """How a run finds its training. An extended one is asked for more steps than it began with."""
@@ -81,26 +83,34 @@ def begin_training(config: TrainConfig, *, adds_probe: bool = True) -> TrainingP
     flow = open_training_flow(config.flow)
     existing = read_record(config.output)
     begun_flow = flow_as_begun(storage.absolute(config.output), flow) if existing else None
-    config = with_recipe(config, begun_flow or flow, existing)
+    config = with_recipe_steps(config, begun_flow or flow, existing)
     start = start_of(config, existing, begun_flow or flow)
     is_finished = start == "finished"
     workload = Workload(training_workers=config.num_workers)
-    job = training_job(config, existing, has_network=not is_finished)
+    job = training_job(config, flow, existing, has_network=not is_finished)
     if not is_finished and not uses_ray(workload, SharedOptions.of(config).cluster):
         set_up_training(job.config.placement.train_worker)
     segmenter = initial_segmenter(job.config, job.model)
     _keep_or_drop_instance_head(segmenter)
 
     if existing is not None:
+        if is_finished and is_of_former_cpu_config(
+            existing.values
+        ):  # that file has changed, and not the command
+            job = replace(job, values=existing.values)
         _continue_output(job, existing, start)
     job = job.begin()
     flow = begun_flow or flow_of_training(job.output.url, flow)
 
-    if adds_probe and segmenter.residual_head is not None:
-        segmenter.residual_head.add_probe()
-    has_probe = segmenter.object_probe is not None
+    head = segmenter.residual_head
+    if head is not None:
+        segmenter.usual_border = None
+        if job.config.objective.pseudo_label_weight == 0:
+            segmenter.forget_meaning_of_regions()
+        elif adds_probe:
+            head.add_probe()
     num_steps = config.num_steps or steps_for(
-        flow.num_frames, has_probe=has_probe, batch_size=config.batch_size
+        flow.num_frames, is_residual=head is not None, batch_size=config.batch_size
     )
     config = replace(job.config, num_steps=num_steps)
     if job.model is not None:
@@ -144,11 +154,11 @@ def planned_training(config: TrainConfig) -> tuple[FlowDataset, int]:
     existing = read_record(config.output)
     if existing is not None:
         flow = flow_as_begun(storage.absolute(config.output), flow) or flow
-    config = with_recipe(config, flow, existing)
+    config = with_recipe_steps(config, flow, existing)
     if existing is not None:
         initial_model = config.initial_model
         if initial_model is None or is_builtin(initial_model) or _opens_without_download(initial_model):
-            job = training_job(config, existing, has_network=False)
+            job = training_job(config, flow, existing, has_network=False)
             _check_options(job, is_extended=_asks_for_more_steps(config, existing, flow))
     return flow, config.num_steps or default_steps(config, flow)
 
@@ -189,20 +199,15 @@ def _continue_output(job: Job[TrainConfig], existing: DatasetRecord, start: Star
 
 def default_steps(config: TrainConfig, flow: FlowDataset) -> int:
     """Returns the default `num_steps`, as far as it can be determined without downloading or copying a model."""
-    return steps_for(flow.num_frames, has_probe=_expects_residual_head(config), batch_size=config.batch_size)
+    is_residual = _will_have_residual_head(config)
+    return steps_for(flow.num_frames, is_residual=is_residual, batch_size=config.batch_size)
 
 
-def _expects_residual_head(config: TrainConfig) -> bool:
+def _will_have_residual_head(config: TrainConfig) -> bool:
     """Whether the segmenter will have a residual head: by the initial model if that is at hand, else by the options."""
     if config.initial_model and _opens_without_download(config.initial_model):
         return Model.open(config.initial_model).segmenter().residual_head is not None
-    segmenter = config.segmenter
-    return (
-        segmenter.uses_general_model
-        and segmenter.suits_residual_head
-        and config.objective.suits_residual_head
-        and segmenter.backbone.name == BackboneConfig().name
-    )
+    return expects_residual_head(config)
 
 
 def _logged_steps(output: str) -> int:
@@ -225,6 +230,8 @@ def _reopen(job: Job[TrainConfig]) -> None:
     output = job.output.url
     if not _has_model(output):
         return
+    if isinstance(Model.open(output).segmenter().head, TwoRegionHead):
+        raise closed_error(output, f"initial_model={output}")
     checkpoint = _newest_checkpoint(output)
     if checkpoint is None:
         raise GwmError(
@@ -237,26 +244,21 @@ def _reopen(job: Job[TrainConfig]) -> None:
 
 
 def training_job(
-    config: TrainConfig, existing: DatasetRecord | None, *, has_network: bool
+    config: TrainConfig, flow: FlowDataset, existing: DatasetRecord | None, *, has_network: bool
 ) -> Job[TrainConfig]:
-    """Returns the training job with its architecture and any initial model resolved; writes nothing."""
-    segmenter = config.segmenter
-    initial_model = config.initial_model
-    if is_builtin(initial_model) and segmenter.architecture in ("auto", "residual"):
+    """Returns the training job with its `auto` options and any initial model resolved; writes nothing."""
+    if is_builtin(config.initial_model) and config.segmenter.architecture in ("auto", "residual"):
         # A residual head starts as the built-in model.
-        segmenter = replace(segmenter, architecture="residual")
-        initial_model = None
-    if segmenter.architecture == "auto" and not config.objective.suits_residual_head:
-        segmenter = replace(segmenter, architecture="maskformer")
-    segmenter = with_original_architecture(segmenter, existing)
-    config = replace(config, segmenter=segmenter, initial_model=initial_model)
+        segmenter = replace(config.segmenter, architecture="residual")
+        config = replace(config, segmenter=segmenter, initial_model=None)
     config = replace(config, classes=())  # they affect only the validation, and so a rerun may change them
     config = config_paths.with_absolute_paths(config)
     if config.initial_model is None:
+        config = with_auto_options(config, flow, existing, None)
         return resolve("train", config, existing, has_network=has_network)
     url = model_folder(config.initial_model, config.tracking, config.output)
     model = Model.open(url)
-    config = replace(config, initial_model=url)
+    config = with_auto_options(replace(config, initial_model=url), flow, existing, model)
     contents = {"initial_model_sha256": model.sha256}
     return resolve("train", config, existing, contents, has_network=has_network, model=model)
 

@@ -6,6 +6,7 @@ This costs a second backbone pass, which is cheap on a GPU. Without Ray, labels 
 import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from functools import cache, partial
 from itertools import chain, islice
 from typing import Any, NamedTuple
 
@@ -22,7 +23,7 @@ from gwm.formats.checkpoints import CHECKPOINTS, Checkpoints, step_of
 from gwm.formats.flow_reader import FlowDataset, FrameReader
 from gwm.io import storage
 from gwm.resume.units import Timed
-from gwm.training.batches import BackbonePass, BatchLoader, maps_of_frame, without_bars
+from gwm.training.batches import BackbonePass, BatchLoader, without_bars
 from gwm.training.gates import gate_frames
 from gwm.training.held_out import compared_frames
 from gwm.training.instances import num_rounds, round_frames
@@ -30,6 +31,7 @@ from gwm.training.label_store import encode_label
 from gwm.training.loop import TrainJob, pictured_frames
 from gwm.training.pseudo_labels import Cues, PseudoLabels, background_shards
 from gwm.training.sample_cache import SampleCache, nameless_file
+from gwm.training.shapes import FrameShapes
 from gwm.training.steps import set_up_training
 from gwm.training.validation import validation_frames
 from gwm_model.cores import in_lists
@@ -75,19 +77,22 @@ class _Placement(ClusterPlacement):
 class ComputeCues(Stage[FramesToLabel, FramesToLabel]):
     """The CPU stage that estimates frames' backgrounds, and computes the pseudo-labelling network's input channels."""
 
-    def __init__(self, config: TrainConfig, mask_size: tuple[int, int]) -> None:
+    def __init__(self, config: TrainConfig, shapes: FrameShapes) -> None:
         self._config = config
-        self._mask_size = mask_size
+        self._shapes = shapes
 
     def work(self, unit: FramesToLabel) -> Iterator[FramesToLabel]:
         """Computes the pseudo-labelling network's input (`cues`) for a group of frames, and yields the group."""
         reader = FrameReader(unit.flow)
-        labels = PseudoLabels(reader, self._mask_size, torch.device("cpu"), shards=unit.background_shards)
+        labels_at = cache(
+            partial(PseudoLabels, reader, device=torch.device("cpu"), shards=unit.background_shards)
+        )
         unit.cues = {}
         for id_in_unit, frame_id in unit.ids.items():
             frame = reader.read(id_in_unit)
             if frame.has_flow.any():
                 picture, flows = without_bars(frame, self._config)
+                labels = labels_at(self._shapes.mask_size(picture))
                 unit.cues[frame_id] = LabellerInput(picture, labels.cues(id_in_unit, picture, flows))
         yield unit
 
@@ -100,25 +105,25 @@ class LabelFrames(Stage[FramesToLabel, FramesToLabel]):
     def __init__(self, loader: BatchLoader) -> None:
         self._config = loader.config
         self._segmenter = loader.segmenter
-        self._input_size = loader.input_size
-        self._mask_size = loader.mask_size
+        self._shapes = loader.shapes
 
     def load(self, device: str, num_threads: int) -> None:
         """Moves the segmenter to the device."""
         set_up_training(StagePlacement(num_cpus=num_threads, num_gpus=1.0 if device == "cuda" else 0.0))
-        self._backbone_pass = BackbonePass(self._segmenter.to(device), self._config, self._input_size)
+        self._backbone_pass = BackbonePass(self._segmenter.to(device), self._config, self._shapes)
 
     def work(self, unit: FramesToLabel) -> Iterator[FramesToLabel]:
         """Computes pseudo-labels for a group of frames, frees the inputs (`cues`), and yields the group."""
         if unit.cues is None:
-            (unit,) = ComputeCues(self._config, self._mask_size).work(unit)
+            (unit,) = ComputeCues(self._config, self._shapes).work(unit)
         inputs = unit.cues or {}
         device = self._backbone_pass.device
         batch_size = 1 if device.type == "cpu" else UNIT_FRAMES  # as in `BatchLoader`
         for batch_ids in in_lists(inputs, batch_size):
-            _, maps = self._backbone_pass([inputs[frame_id].picture for frame_id in batch_ids])
-            for row, frame_id in enumerate(batch_ids):
-                prior = prior_of(self._segmenter.general_probe(), maps_of_frame(maps, row), self._mask_size)
+            passes = self._backbone_pass([inputs[frame_id].picture for frame_id in batch_ids])
+            for frame_id, (_, maps) in zip(batch_ids, passes, strict=True):
+                mask_size = self._shapes.mask_size(inputs[frame_id].picture)
+                prior = prior_of(self._segmenter.general_probe(), maps, mask_size)
                 label = label_of_cues(inputs[frame_id].cues, prior, device)
                 unit.labels[frame_id] = encode_label(label)
         unit.cues = None
@@ -131,7 +136,7 @@ def compute_labels(job: TrainJob, segmenter: Segmenter) -> None:
         no_cache = SampleCache(file, max_bytes=0)
         loader = BatchLoader(job.training_flow(), segmenter, no_cache, job.config, stores_labels=True)
     loader.held_out = validation_frames(loader)
-    store = loader.pseudo_labels.store
+    store = loader.label_store
     missing = {frame_id for frame_id in frames_to_read(job, loader) if frame_id not in store}
     if not missing:
         return
@@ -152,7 +157,7 @@ def compute_labels(job: TrainJob, segmenter: Segmenter) -> None:
 def _label_stages(loader: BatchLoader) -> list[Stage[Any, Any]]:
     """Returns the stages that label frames. Beside a GPU, the work for CPUs has a stage of its own."""
     if loader.config.placement.train_worker.num_gpus:
-        return [ComputeCues(loader.config, loader.mask_size), LabelFrames(loader)]
+        return [ComputeCues(loader.config, loader.shapes), LabelFrames(loader)]
     return [LabelFrames(loader)]
 
 

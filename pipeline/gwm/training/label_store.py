@@ -36,6 +36,11 @@ def encode_label(label: FrameLabel) -> bytes:
     return zlib.compress(np.stack(label, dtype=np.int8).tobytes())
 
 
+def _decode(encoded: bytes, mask_size: tuple[int, int]) -> FrameLabel:
+    label, is_overlay = np.frombuffer(zlib.decompress(encoded), np.int8).reshape(2, *mask_size)
+    return FrameLabel(label.copy(), is_overlay > 0)
+
+
 class _Location(NamedTuple):
     """The file and the byte range of a written label."""
 
@@ -47,10 +52,9 @@ class _Location(NamedTuple):
 class LabelStore:
     """Pseudo-labels by frame id; several threads and several ranks may add to it."""
 
-    def __init__(self, output: str | None, mask_size: tuple[int, int]) -> None:
+    def __init__(self, output: str | None) -> None:
         """Opens the labels of a training's `output`. Without one, labels are kept only in memory."""
         self._url = storage.join(output, FOLDER) if output else None
-        self._mask_size = mask_size
         self._unwritten: dict[int, bytes] = {}
         self._written_s = time.monotonic()
         self._files: list[str] = []
@@ -75,14 +79,14 @@ class LabelStore:
     def __contains__(self, frame_id: int) -> bool:
         return frame_id in self._unwritten or bool(self._locations(frame_id))
 
-    def get(self, frame_id: int) -> FrameLabel | None:
-        """Returns a frame's label, or None if it has none or its file is damaged."""
+    def get(self, frame_id: int, mask_size: tuple[int, int]) -> FrameLabel | None:
+        """Returns a frame's label, or None if it has none of this size or its file is damaged."""
         encoded = self._unwritten.get(frame_id)
         if encoded is not None:
-            return self._decode(encoded)
+            return _decode(encoded, mask_size)
         for url, start, stop in self._locations(frame_id):
-            with suppress(zlib.error, FileNotFoundError):  # zlib has a checksum
-                return self._decode(self._read_bytes(url, start, stop))
+            with suppress(zlib.error, FileNotFoundError, ValueError):  # zlib has a checksum
+                return _decode(self._read_bytes(url, start, stop), mask_size)
         return None
 
     def add(self, frame_id: int, encoded: bytes) -> None:
@@ -109,10 +113,6 @@ class LabelStore:
             columns = self._register_file(index_url, table)
             self._extend_index([columns])
             self._unwritten = {}
-
-    def _decode(self, encoded: bytes) -> FrameLabel:
-        label, is_overlay = np.frombuffer(zlib.decompress(encoded), np.int8).reshape(2, *self._mask_size)
-        return FrameLabel(label.copy(), is_overlay > 0)
 
     def _register_file(self, index_url: str, table: pa.Table) -> np.ndarray:
         """Adds a file of labels to `_files`, and returns its columns for `_index`."""

@@ -37,7 +37,6 @@ class Phase(NamedTuple):
 
 PHASES = {
     "reduced": Phase("principal components", "frames"),
-    "tried": Phase("trial of a random start", "steps"),
     "prepared": Phase("pseudo-labels", "frames"),
     "outlined": Phase("instance labels", "frames"),
     "instances": Phase("instance head", "per cent"),

@@ -31,7 +31,6 @@ from gwm.training.ranks import Ranks
 from gwm.training.reduction import fit_background, fit_reduction
 from gwm.training.sample_cache import SampleCache, nameless_file
 from gwm.training.split import VideoSplit
-from gwm.training.starts import choose_start
 from gwm.training.steps import StepLoop, Trained, WorkerJob, is_due, mean_of_good
 from gwm.training.validation import Validation, evaluation_mode, regions_of
 from gwm_model.learning.training import (
@@ -43,6 +42,7 @@ from gwm_model.learning.training import (
     make_optimizer,
     train_step,
 )
+from gwm_model.networks.residual_maskformer import ResidualMaskFormer
 from gwm_model.networks.segmenter import Segmenter
 from gwm_model.postprocessing.sam import Sam
 
@@ -93,7 +93,7 @@ class TrainJob(WorkerJob):
 def train_worker(job: TrainJob, ranks: Ranks) -> None:
     """Trains from the newest intact checkpoint to `num_steps`; rank 0 then writes the segmenter to `output`.
 
-    It fits the reduction of features, chooses a start, fits the gate, and trains the segmenter and any instance head.
+    It fits the reduction of features and the gates, and trains the segmenter and any instance head.
     The run also ends, on all ranks at once, when too many batches were bad; the last event's state says so.
     Ctrl-C and SIGTERM set `must_stop`, which ends it after the current step, with a checkpoint.
     """
@@ -101,10 +101,9 @@ def train_worker(job: TrainJob, ranks: Ranks) -> None:
     rank.tell({"state": rank.state, "begins": True})
     try:
         fit_reduction(rank.loader, rank.share, rank.tell)
-        rank.choose_start()
         rank.fit_gate()
     finally:
-        rank.loader.pseudo_labels.store.write()
+        rank.loader.label_store.write()
     rank.idle_since_s = time.monotonic()
 
     batches = rank.loader.batches(job.config.batch_size, rank.state.step, rank.share)
@@ -158,25 +157,14 @@ class Rank(StepLoop):
         """Restores the segmenter and its optimiser; returns the state of their checkpoint, or a fresh one."""
         return self.restore(self.segmenter, self.optimizer)
 
-    def choose_start(self) -> None:
-        """Before the first step, tries random starts for the head, unless it comes from an initial model."""
-
-        def trial(batches: Iterator[TrainBatch]) -> None:
-            optimizer = make_optimizer(self.segmenter, self.config.optimizer)
-            for step, batch in enumerate(batches):
-                self._train_on(batch, step, optimizer)
-
-        if self.job.model is None and self.state.step == 0:
-            choose_start(self.loader, self.share, trial, self.tell)
-
     def fit_gate(self) -> None:
-        """Before the first step, fits the k-means centres by which the default head recognises its training scenes."""
+        """Before the first step, fits the default head's principal components, and the k-means centres of its gates."""
 
         def report(done: int, total: int) -> None:
             self.tell({"prepared": done, "total": total})
 
-        head = self.segmenter.residual_head
-        if head is not None and self.state.step == 0:
+        head = self.segmenter.head
+        if isinstance(head, ResidualMaskFormer) and self.state.step == 0:
             fit_gates(head, self.loader, self.share, self.job.split, report)
 
     def validate(self) -> dict[str, float]:
@@ -243,31 +231,29 @@ class Rank(StepLoop):
         num_batches = min(self.config.num_steps, math.ceil(APPEARANCE_FRAMES / self.config.batch_size))
         first_batches = list(islice(batches, num_batches))
         with torch.no_grad():
-            features = [batch.features or self.segmenter.features(batch.images) for batch in first_batches]
+            parts = [part for batch in first_batches for part in batch.parts()]
+            features = [part.features or self.segmenter.features(part.images) for part in parts]
         appearance.learn([self.segmenter.compared_features(maps) for maps in features])
         return chain(first_batches, batches)
 
     def update(self, batch: TrainBatch) -> dict[str, float]:
         """Trains the segmenter on one batch; returns its metrics."""
         start_s = time.monotonic()
-        values = self._train_on(batch, self.state.step, self.optimizer)
-        return values | {"step_s": time.monotonic() - start_s, "data_wait_s": start_s - self.idle_since_s}
-
-    def _train_on(self, batch: TrainBatch, step: int, optimizer: torch.optim.Optimizer) -> dict[str, float]:
-        """Takes a step with that step's learning rate and random numbers; returns its metrics."""
         config = self.config
+        step = self.state.step
         learning_rate = learning_rate_at(step, config.num_steps, config.optimizer)
         torch.manual_seed(step_seed(config.seed, step, self.share.rank))
         values = train_step(
             self.module,
-            optimizer,
+            self.optimizer,
             batch,
             learning_rate=learning_rate,
             max_gradient_norm=config.optimizer.max_gradient_norm,
             precision=config.precision,
             backward=self.backward,
         )
-        return values | {"learning_rate": learning_rate}
+        times = {"step_s": time.monotonic() - start_s, "data_wait_s": start_s - self.idle_since_s}
+        return values | {"learning_rate": learning_rate} | times
 
     def after_step(self) -> None:
         """Logs metrics, renders a preview and saves a checkpoint when each is due. All ranks must call it each step."""
@@ -298,7 +284,7 @@ class Rank(StepLoop):
 
     def write_checkpoint(self) -> None:
         """Saves new pseudo-labels, and on rank 0 a checkpoint of the state, which is the same on all ranks."""
-        self.loader.pseudo_labels.store.write()
+        self.loader.label_store.write()
         if self.share.rank == 0 and self.state.step:
             self.checkpoints.write(self.segmenter, self.optimizer, self.state)
 

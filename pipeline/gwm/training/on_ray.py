@@ -25,7 +25,7 @@ from gwm.engine.failures import MAX_TRAIN_FAILURES
 from gwm.engine.gpu_use import report_from_worker
 from gwm.engine.waiting import Need, saying_what_is_missing
 from gwm.formats.checkpoints import CHECKPOINTS
-from gwm.io import storage
+from gwm.io.arrow import arrow_filesystem
 from gwm.training.batches import Share
 from gwm.training.log import Event
 from gwm.training.ranks import Ranks
@@ -174,7 +174,7 @@ def trainer(job: WorkerJob) -> TorchTrainer:
     config = job.config
     worker = config.placement.train_worker
     gpus = {"GPU": worker.num_gpus} if worker.num_gpus else {}
-    filesystem, path = storage.arrow_filesystem(config.output)
+    filesystem, path = arrow_filesystem(config.output)
     return TorchTrainer(
         partial(train_rank, ray.put(job)),
         scaling_config=ScalingConfig(

@@ -73,7 +73,8 @@ class PseudoLabels:
         """
         self.reader = reader
         self.device = device
-        self.store = store or LabelStore(None, mask_size)
+        self.store = store or LabelStore(None)
+        self.mask_size = mask_size
         self.size = SCALE * mask_size[0], SCALE * mask_size[1]
         """The height and width at which the labeller sees frames."""
         self._shards_by_video = shards
@@ -94,7 +95,7 @@ class PseudoLabels:
         The `picture` and its available `flows` [G, 2, H, W] have no letterboxing. `prior` holds the built-in model's
         logits, and `cues` may have been computed ahead.
         """
-        stored = self.store.get(frame_id)
+        stored = self.store.get(frame_id, self.mask_size)
         if stored is not None:
             return stored
         if cues is None:

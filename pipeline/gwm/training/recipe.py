@@ -1,69 +1,94 @@
-"""Settles the options of a training that follow the amount of video, which are given as `auto`."""
+"""Settles the options of a training that are `auto`: they follow the head, and the amount of video."""
 
-from dataclasses import replace
-from typing import Any
+from dataclasses import fields, replace
+from typing import Any, TypeVar
 
-from gwm.common.fingerprint import flatten
+from gwm.common.fingerprint import NEUTRAL
 from gwm.config import TrainConfig
 from gwm.formats.flow_reader import STEP_FRAMES, FlowDataset
+from gwm.formats.model import Model, fresh_segmenter
 from gwm.formats.record import DatasetRecord
 from gwm.training.split import with_recordings
-from gwm_model.config import SegmenterConfig
+from gwm_model.config import BackboneConfig, SegmenterConfig
+from gwm_model.networks.backbone import weights_from_environment
 from gwm_model.recipe import SMALLEST, Recipe, recipe_for
 
-OPTIONS = (
-    "segmenter.reduced_channels",
-    "segmenter.hidden_channels",
-    "optimizer.learning_rate",
-    "optimizer.weight_decay",
-)
-"""The options that may be `auto`. Each ends with the name of its field in `Recipe`."""
+Section = TypeVar("Section")
 
 
-def with_recipe(config: TrainConfig, flow: FlowDataset, existing: DatasetRecord | None) -> TrainConfig:
-    """Returns the config with a number for each `auto`, and with the default steps of a reduced head.
+def as_recorded(section: Section, name: str, existing: DatasetRecord | None) -> Section:
+    """Returns a config's section with the value that an existing output has recorded for each `auto`."""
+    if existing is None:
+        return section
+    recorded: dict[str, Any] = {}
+    for field in fields(section):  # type: ignore[arg-type]
+        key = f"{name}.{field.name}"
+        if getattr(section, field.name) in ("auto", None):
+            recorded[field.name] = existing.values.get(key, NEUTRAL.get(key, getattr(section, field.name)))
+    return replace(section, **recorded)  # type: ignore[type-var]
+
+
+def with_auto_options(
+    config: TrainConfig, flow: FlowDataset, existing: DatasetRecord | None, model: Model | None
+) -> TrainConfig:
+    """Returns the config with a value for each `auto`. An initial `model` brings the sizes of its head.
 
     An existing output keeps the values that it has recorded, however its flow or the recipe has changed since.
     """
-    given = flatten(config)
-    has_recipe_steps = config.num_steps == 0 and config.segmenter.reduced_channels is not None
-    if not has_recipe_steps and all(given[option] != "auto" for option in OPTIONS):
-        return config
-
-    recipe = _recipe_of_new_output(config, flow)
     if existing is not None:
-        recipe = _as_recorded(recipe, existing)
-    reduced_channels, hidden_channels = config.segmenter.head_channels(recipe)
-    learning_rate, weight_decay = config.optimizer.rate_and_decay(recipe)
+        return replace(
+            config,
+            segmenter=as_recorded(config.segmenter, "segmenter", existing),
+            objective=as_recorded(config.objective, "objective", existing),
+            optimizer=as_recorded(config.optimizer, "optimizer", existing),
+        )
+    recipe = _recipe_of(flow)
+    head = replace(config.segmenter, architecture=_architecture(config))
+    if model is not None:
+        head = model.segmenter().config
+    sizes = head.head_sizes(recipe)
+    learning_rate, weight_decay = config.optimizer.rate_and_decay(recipe if sizes.reduced_channels else None)
     return replace(
         config,
-        segmenter=replace(
-            config.segmenter, reduced_channels=reduced_channels, hidden_channels=hidden_channels
-        ),
+        segmenter=head.with_sizes(sizes) if model is None else config.segmenter,
+        objective=config.objective.resolved(is_residual=head.architecture == "residual"),
         optimizer=replace(config.optimizer, learning_rate=learning_rate, weight_decay=weight_decay),
-        num_steps=recipe.num_steps if has_recipe_steps else config.num_steps,
     )
 
 
-def _recipe_of_new_output(config: TrainConfig, flow: FlowDataset) -> Recipe:
-    """Returns the recipe for a flow's recordings and frames. A larger batch takes fewer steps, down to the fewest."""
-    recipe = recipe_for(with_recordings(flow).num_recordings(), flow.num_frames)
-    num_steps = max(SMALLEST.num_steps, recipe.num_steps * STEP_FRAMES // config.batch_size)
-    recipe = replace(recipe, num_steps=num_steps)
-    if config.initial_model is None:
-        return recipe
-    usual = SegmenterConfig()  # default values count as not given, so the initial model keeps its sizes
-    reduced_channels, hidden_channels = usual.head_channels()
-    return replace(recipe, reduced_channels=reduced_channels, hidden_channels=hidden_channels)
+def expects_residual_head(config: TrainConfig) -> bool:
+    """Whether the options lead to the default head, provided that the backbone has its published weights."""
+    segmenter = config.segmenter
+    if segmenter.architecture != "auto":
+        return segmenter.architecture == "residual"
+    is_default_backbone = replace(segmenter.backbone, weights="pretrained") == BackboneConfig()
+    return is_default_backbone and config.objective.suits_residual_head
 
 
-def _as_recorded(recipe: Recipe, existing: DatasetRecord) -> Recipe:
-    """Returns the recipe with which an output began. A trial with fewer steps than any recipe has is extended."""
-    recorded: dict[str, Any] = {
-        option.partition(".")[2]: existing.values[option] for option in OPTIONS if option in existing.values
-    }
-    num_steps = existing.number("num_steps")
-    is_trial = 0 < num_steps < SMALLEST.num_steps
-    if not is_trial:
-        recorded["num_steps"] = num_steps
-    return replace(recipe, **recorded)
+def _architecture(config: TrainConfig) -> Any:
+    """Returns the architecture of a new training without an initial model, which is never `auto`."""
+    segmenter = config.segmenter
+    if segmenter.architecture != "auto":
+        return segmenter.architecture
+    if not expects_residual_head(config):
+        return "maskformer"
+    if segmenter.backbone.weights == "pretrained" and not weights_from_environment(segmenter.backbone):
+        return "residual"
+    return fresh_segmenter(SegmenterConfig(backbone=segmenter.backbone)).config.architecture  # by its weights
+
+
+def with_recipe_steps(config: TrainConfig, flow: FlowDataset, existing: DatasetRecord | None) -> TrainConfig:
+    """Gives a MaskFormer from scratch with `reduced_channels` its default steps. A larger batch takes fewer.
+
+    An existing output keeps its steps, unless it is a trial with fewer than any recipe has, which is then extended.
+    """
+    if config.num_steps or config.segmenter.reduced_channels is None or expects_residual_head(config):
+        return config
+    if existing is not None and not 0 < existing.number("num_steps") < SMALLEST.num_steps:
+        return replace(config, num_steps=existing.number("num_steps"))
+    num_steps = _recipe_of(flow).num_steps * STEP_FRAMES // config.batch_size
+    return replace(config, num_steps=max(SMALLEST.num_steps, num_steps))
+
+
+def _recipe_of(flow: FlowDataset) -> Recipe:
+    return recipe_for(with_recordings(flow).num_recordings(), flow.num_frames)

@@ -1,11 +1,11 @@
 """Checks a segmenter's masks against the motion in its training videos; `held_out.py` checks other videos."""
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cached_property
 from statistics import mean
-from typing import Any
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor
@@ -37,6 +37,15 @@ def validation_frames(loader: BatchLoader) -> frozenset[int]:
     return frozenset(anchor_positions(num_frames, min(MAX_HELD_OUT_FRAMES, count)))
 
 
+class _Prediction(NamedTuple):
+    """A segmenter's output for one frame, with that frame's flow and pseudo-label."""
+
+    regions: Tensor
+    features: Tensor
+    flow: Tensor
+    label: Tensor
+
+
 class Validation:
     """Measures `motion_agreement` on sample frames, which are held out of training if they come from clips."""
 
@@ -46,8 +55,9 @@ class Validation:
         loader.held_out = validation_frames(loader)
 
     @cached_property
-    def _batches(self) -> list[TrainBatch]:
-        return [self.loader.batch(ids) for ids in in_lists(sorted(self.loader.held_out), BATCH_FRAMES)]
+    def _batches(self) -> list[tuple[list[int], TrainBatch]]:
+        ids_by_batch = in_lists(sorted(self.loader.held_out), BATCH_FRAMES)
+        return [part for ids in ids_by_batch for part in self.loader.batch_by_shape(ids)]
 
     @torch.no_grad()
     def run(self) -> dict[str, Any]:
@@ -55,38 +65,36 @@ class Validation:
         if not self._batches:
             return {}
         segmenter = self.loader.segmenter
-        video_agreements = {}
+        agreements = defaultdict[str, list[float]](list)
         with evaluation_mode(segmenter):
-            outputs = (regions_of(segmenter, batch.to(self.loader.device)) for batch in self._batches)
-            regions, features = map(torch.cat, zip(*outputs, strict=True))
-            for video, rows in self._rows_by_video().items():
-                masks = object_masks(segmenter, regions[rows], features[rows])
-                agreements = self._agreements(masks, rows)
-                if agreements:
-                    video_agreements[video] = mean(agreements)
+            for (video, _), frames in self._predictions().items():
+                regions = torch.stack([frame.regions for frame in frames])
+                features = torch.stack([frame.features for frame in frames])
+                for mask, frame in zip(object_masks(segmenter, regions, features), frames, strict=True):
+                    agreement = self._agreement(mask, frame)
+                    if agreement is not None:
+                        agreements[video].append(agreement)
+        video_agreements = {video: mean(values) for video, values in agreements.items()}
         return summarised(video_agreements, is_residual=segmenter.residual_head is not None)
 
-    def _rows_by_video(self) -> dict[str, list[int]]:
-        """Returns the rows that each video's frames have in the concatenated batches."""
-        rows = defaultdict[str, list[int]](list)
-        for row, frame_id in enumerate(sorted(self.loader.held_out)):
-            (video,) = self.loader.flow.sources([frame_id])
-            rows[video].append(row)
-        return rows
+    def _predictions(self) -> dict[tuple[str, torch.Size], list[_Prediction]]:
+        """Runs the segmenter on all frames; returns the results by video and by shape."""
+        predictions = defaultdict[tuple[str, torch.Size], list[_Prediction]](list)
+        for ids, batch in self._batches:
+            regions, features = regions_of(self.loader.segmenter, batch.to(self.loader.device))
+            labels = cast("Tensor", batch.pseudo_labels)
+            for row, frame_id in enumerate(ids):
+                (video,) = self.loader.flow.sources([frame_id])
+                prediction = _Prediction(regions[row], features[row], batch.flow[row], labels[row])
+                predictions[video, regions[row].shape].append(prediction)
+        return predictions
 
-    def _agreements(self, masks: Tensor, rows: Sequence[int]) -> list[float]:
-        """Returns the motion agreement of each of one video's frames, skipping frames in which nothing moves."""
+    def _agreement(self, mask: Tensor, frame: _Prediction) -> float | None:
+        """Returns a frame's motion agreement, or None if nothing moves in it."""
+        flow = frame.flow.to(mask.device).float()
         has_prior = self.loader.general_probe is not None
-        scores = []
-        for mask, row in zip(masks, rows, strict=True):
-            batch_number, row_in_batch = divmod(row, BATCH_FRAMES)
-            batch = self._batches[batch_number]
-            flow = batch.flow[row_in_batch].to(mask.device).float()
-            label = None
-            if batch.pseudo_labels is not None and is_label_reliable(flow, has_prior=has_prior):
-                label = batch.pseudo_labels[row_in_batch].to(mask.device).float()
-            scores.append(motion_agreement(mask, flow, label))
-        return [score for score in scores if score is not None]
+        label = frame.label.to(mask.device).float() if is_label_reliable(flow, has_prior=has_prior) else None
+        return motion_agreement(mask, flow, label)
 
 
 @contextmanager
@@ -112,8 +120,8 @@ def regions_of(segmenter: Segmenter, batch: TrainBatch) -> tuple[Tensor, Tensor]
 
 def object_masks(segmenter: Segmenter, regions: Tensor, features: Tensor) -> Tensor:
     """Merges the regions of one video's frames into object masks [N, h, w], without postprocessing."""
-    decision = ObjectFinder(segmenter=segmenter).decide(regions, features)
-    return decision.probability(regions, features) > 0.5
+    finder = ObjectFinder(segmenter=segmenter)
+    return finder.probability_in_shot(regions, features, finder.decide(regions, features)) > 0.5
 
 
 def summarised(scores: dict[str, float], *, is_residual: bool) -> dict[str, Any]:

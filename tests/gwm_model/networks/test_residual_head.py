@@ -5,74 +5,88 @@ from pathlib import Path
 
 import pytest
 import torch
-from torch.nn import functional as F
 
 from gwm_model import load_segmenter
-from gwm_model.config import BackboneConfig, OptimizerConfig, SegmenterConfig
+from gwm_model.config import BackboneConfig, HeadSizes, OptimizerConfig, SegmenterConfig
+from gwm_model.inference.region_predictor import as_two_regions
 from gwm_model.learning.pseudo_labels import SURE, pseudo_label_loss
 from gwm_model.learning.training import make_optimizer
 from gwm_model.networks.appearance import unit_patches
 from gwm_model.networks.heads import LinearProbe
 from gwm_model.networks.object_probe import CONTRAST_GAIN, MAX_CONTRAST, SHIFT_GAIN
-from gwm_model.networks.residual_head import ResidualHead
+from gwm_model.networks.residual_head import ResidualHead, enlarged
+from gwm_model.networks.residual_maskformer import ResidualMaskFormer, moving_logits
 from gwm_model.networks.segmenter import build_segmenter, general_segmenter
 
 SMALL = SegmenterConfig(height_px=56, width_px=84)
 
 
-def test_an_untrained_default_segmenter_is_the_general_model(dinov2_weights: str, tmp_path: Path) -> None:
+def new_head(channels: int = 64, num_masks: int = 4) -> ResidualMaskFormer:
+    return ResidualMaskFormer([channels], HeadSizes(num_masks, 32, 1, 8), LinearProbe(channels)).eval()
+
+
+def built_in_logits(head: ResidualHead, features: torch.Tensor) -> torch.Tensor:
+    return enlarged(head.prior.linear(features))
+
+
+def change_by_probe(head: ResidualHead, features: torch.Tensor) -> torch.Tensor:
+    base, _ = head.gated_base(features, features)
+    return base - built_in_logits(head, features)
+
+
+def test_the_default_segmenter_has_four_regions(dinov2_weights: str, tmp_path: Path) -> None:
     build_segmenter(SMALL).save_pretrained(tmp_path)
-    segmenter, images = load_segmenter(tmp_path), torch.rand(1, 3, 56, 84)
+    segmenter = load_segmenter(tmp_path)
     assert segmenter.config.architecture == "residual"
-    with torch.no_grad():
-        patches = general_segmenter().head.linear(torch.cat(segmenter.features(images), 1))
-        expected = F.interpolate(patches, scale_factor=4.0, mode="bicubic")
-        torch.testing.assert_close(segmenter(images)[:, 1:], expected)
+    assert segmenter(torch.rand(1, 3, 56, 84)).shape == (1, 4, 16, 24)
+    torch.testing.assert_close(segmenter.general_probe().state_dict(), general_segmenter().head.state_dict())
+
+
+def test_other_features_get_a_maskformer_from_scratch(dinov2_weights: str) -> None:
+    other_features = replace(SMALL, backbone=BackboneConfig(blocks=(5, 11)))
+    assert build_segmenter(other_features).config.architecture == "maskformer"
+    with pytest.raises(ValueError, match="architecture=residual needs the default backbone"):
+        build_segmenter(replace(other_features, architecture="residual"))
+
+
+@pytest.mark.parametrize("num_masks", [2, 3, 4, 6])
+def test_scenes_that_were_not_trained_on_get_the_built_in_models_mask(num_masks: int) -> None:
+    def scene(number: int, num_frames: int) -> torch.Tensor:
+        """Features that are alike within a scene."""
+        own = torch.randn(1, 64, 6, 8, generator=torch.Generator().manual_seed(number))
+        return own + 0.2 * torch.randn(num_frames, 64, 6, 8)
+
+    head = new_head(num_masks=num_masks)
+
+    def is_changed() -> list[bool]:
+        features = torch.cat([scene(number, 1) for number in range(3)])
+        regions = head([features], torch.rand(3, 3, 84, 112)).softmax(1)
+        difference = as_two_regions(regions, features)[:, 1:] - built_in_logits(head, features).sigmoid()
+        return (difference.abs().amax((1, 2, 3)) > 1e-4).tolist()
+
+    head.gate.learn(unit_patches(scene(0, 16)))
+    assert is_changed() == [True, False, False]
+    head.gate.learn(unit_patches(scene(1, 16)))  # as in gwm adapt
+    assert is_changed() == [True, True, False]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_a_small_object_is_learned_that_the_general_model_takes_for_scenery(seed: int) -> None:
     torch.manual_seed(seed)
-    prior = LinearProbe(16)
-    prior.load_state_dict({"linear.weight": torch.zeros(1, 16, 1, 1), "linear.bias": torch.tensor([-1.5])})
-    head, features, labels = ResidualHead([16], 16, prior), torch.zeros(1, 16, 12, 12), torch.zeros(1, 48, 48)
+    head = new_head(16).train()
+    head.prior.load_state_dict(
+        {"linear.weight": torch.zeros(1, 16, 1, 1), "linear.bias": torch.tensor([-1.5])}
+    )
+    features, labels = torch.zeros(1, 16, 12, 12), torch.zeros(1, 48, 48)
     features[..., 5, 5], labels[:, 20:24, 20:24] = 2.0, 1.0
-    optimizer, images = make_optimizer(head, OptimizerConfig()), torch.full((1, 3, 48, 48), 0.5)
+    optimizer = make_optimizer(head, OptimizerConfig(learning_rate=0.01))
     for _ in range(120):
-        logits = head([features], images)[:, 1]
+        logits = moving_logits(head([features], torch.full((1, 3, 48, 48), 0.5)))
         optimizer.zero_grad()
         pseudo_label_loss(logits, SURE * labels, torch.zeros(len(labels), 1, 2, 8, 8)).backward()
         optimizer.step()
     assert ((logits > 0) != labels).sum() < 4
-
-
-def test_options_that_only_maskformer_has_choose_it(dinov2_weights: str) -> None:
-    other_features = replace(SMALL, backbone=BackboneConfig(blocks=(5, 11)))
-    for config in (replace(SMALL, num_masks=4), other_features):
-        assert build_segmenter(config).config.architecture == "maskformer"
-    with pytest.raises(ValueError, match="architecture=residual needs the default backbone"):
-        build_segmenter(replace(other_features, architecture="residual"))
-
-
-def test_the_correction_counts_in_scenes_that_were_trained_on_and_in_no_others() -> None:
-    def scene(number: int, num_frames: int) -> torch.Tensor:
-        """Features that are alike within a scene."""
-        own = torch.randn(1, 64, 6, 8, generator=torch.Generator().manual_seed(number))
-        return own + 0.2 * torch.randn(num_frames, 64, 6, 8)
-
-    head = ResidualHead([64], 8, LinearProbe(64)).eval()
-    torch.nn.init.ones_(head.output[-1].bias)
-
-    def corrections() -> list[float]:
-        features = [torch.cat([scene(number, 1) for number in range(3)])]
-        logits = head(features, torch.rand(3, 3, 84, 112))[:, 1:]
-        return ((logits - head.prior_logits(features)).mean((1, 2, 3)) / 4).tolist()
-
-    head.gate.learn(unit_patches(scene(0, 16)))
-    assert corrections() == pytest.approx([1, 0, 0], abs=1e-4)
-    head.gate.learn(unit_patches(scene(1, 16)))  # as in gwm adapt
-    assert corrections() == pytest.approx([1, 1, 0], abs=1e-4)
 
 
 def test_the_probe_counts_where_a_trained_object_or_a_training_scene_is_and_nowhere_else() -> None:
@@ -81,7 +95,7 @@ def test_the_probe_counts_where_a_trained_object_or_a_training_scene_is_and_nowh
         features[0, :, :2, :2] = torch.eye(64)[0 if has_object else scenery].view(64, 1, 1)
         return features
 
-    head = ResidualHead([64], 8, LinearProbe(64)).eval()
+    head = new_head()
     probe = head.add_probe()
     torch.nn.init.constant_(probe.shift, 1 / SHIFT_GAIN)
     head.gate.learn(unit_patches(image(1, has_object=True)), may_widen=False)
@@ -89,7 +103,7 @@ def test_the_probe_counts_where_a_trained_object_or_a_training_scene_is_and_nowh
     features = [
         torch.cat([image(2, has_object=True), image(1, has_object=False), image(2, has_object=False)])
     ]
-    change = head(features, torch.rand(3, 3, 84, 112))[:, 1:] - head.prior_logits(features)
+    change = change_by_probe(head, features[0])
     assert change[:, 0, 0, 0].tolist() == pytest.approx([1 + CONTRAST_GAIN * MAX_CONTRAST, 1, 0], abs=1e-4)
     assert change[:, 0, -1, -1].tolist() == pytest.approx([0, 1, 0], abs=1e-4), "new scenery is not raised"
     assert probe.object_score(features[0])[:, 0].tolist() == pytest.approx([1, 0, 0], abs=1e-4)
@@ -98,7 +112,7 @@ def test_the_probe_counts_where_a_trained_object_or_a_training_scene_is_and_nowh
 def test_scenery_that_is_part_of_the_patches_of_small_objects_is_not_raised_in_a_new_scene() -> None:
     car, road = torch.eye(64)[:2]
     small_car = torch.nn.functional.normalize(car + road, dim=0)
-    probe = ResidualHead([64], 8, LinearProbe(64)).add_probe()
+    probe = new_head().add_probe()
     probe.learn_prototypes(0, small_car[None], road[None], num_videos=3)
     features = torch.stack([small_car, road] * 4).T.reshape(1, 64, 2, 4)
     change = probe.gated(torch.full((1, 1, 2, 4), 3.0), *probe.similarities(features))
@@ -108,7 +122,7 @@ def test_scenery_that_is_part_of_the_patches_of_small_objects_is_not_raised_in_a
 
 def test_an_object_that_the_built_in_model_is_sure_of_survives_beside_a_trained_one() -> None:
     person, dog, wall = torch.eye(64)[:3]
-    probe = ResidualHead([64], 8, LinearProbe(64)).add_probe()
+    probe = new_head().add_probe()
     probe.learn_prototypes(0, person[None], wall[None], num_videos=30)
     features = torch.stack([person, dog] * 4).T.reshape(1, 64, 2, 4)
     change = probe.gated(torch.full((1, 1, 2, 4), -9.0), *probe.similarities(features))
@@ -121,11 +135,11 @@ def test_what_one_video_has_taught_does_not_reach_merely_similar_scenes(
     num_videos: int, weight: float
 ) -> None:
     scene, other = torch.eye(64)[:2, None, :, None, None].repeat(1, 1, 1, 6, 8)
-    head = ResidualHead([64], 8, LinearProbe(64)).eval()
+    head = new_head()
     probe = head.add_probe()
     torch.nn.init.constant_(probe.shift, 1 / SHIFT_GAIN)
     head.gate.learn(unit_patches(scene), may_widen=False)
     probe.learn_prototypes(0, torch.eye(64)[5:6], torch.eye(64)[:1], num_videos)
     features = [torch.cat([scene, 0.64 * scene + (1 - 0.64**2) ** 0.5 * other])]
-    change = head(features, torch.rand(2, 3, 84, 112))[:, 1:] - head.prior_logits(features)
+    change = change_by_probe(head, features[0])
     assert change[:, 0, 0, 0].tolist() == pytest.approx([1, weight], abs=1e-3)

@@ -69,7 +69,7 @@ def test_saved_and_loaded_segmenters_agree_bit_for_bit(config: SegmenterConfig, 
     segmenter, batch = build_segmenter(config).eval(), images()
     save_segmenter(segmenter, tmp_path)
     loaded = load_segmenter(tmp_path)
-    assert loaded.config == config
+    assert loaded.config == config.with_sizes(config.head_sizes())
     with torch.no_grad():
         assert torch.equal(loaded(batch), segmenter(batch))
 

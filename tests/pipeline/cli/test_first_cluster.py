@@ -116,7 +116,7 @@ def test_the_jobs_survive_being_submitted_at_once_and_the_loss_of_a_worker(
     frames = sorted((row["video"], row["frame_index"]) for row in results["frames"])
     assert frames == [(f"{name}.mp4", index) for name in scenes for index in range(NUM_FRAMES)]
     assert (results["model"]["frames"], results["model"]["num_workers"]) == (NUM_VIDEOS * NUM_FRAMES, 2)
-    assert results["masks"]["merging"]["method"] == "normalised cut"
+    assert results["masks"]["merging"]["method"] == "cut between objects and scenery"
     assert results["runs"] == [
         ["prepare", "Ray Data", "FINISHED"],
         ["segment", "Ray Data", "FINISHED"],

@@ -22,6 +22,7 @@ from gwm.engine.progress import STAGES
 from gwm.engine.resources import network_stage, with_devices
 from gwm.extras.export.export import FORMATS
 from gwm.formats.flow_reader import steps_for
+from gwm.formats.migrate import FORMAT_VERSION
 from tests.helpers import tour
 from tests.helpers.paths import PROJECT
 
@@ -50,6 +51,7 @@ TRIED_ELSEWHERE = {
     "max_requests=64": "extras/serve/test_serve.py",
 }
 RELEASED = PROJECT / "tests/released/fb2ae98"
+LATEST = PROJECT / "tests/released/3b078746"
 
 
 @pytest.mark.parametrize(("command", "height"), [("", 30), *((name, 45) for name in PAGES)])
@@ -84,8 +86,10 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, without_ray: None) -
     """The current folder, with the inputs that the pages name; its model is tiny."""
     for name in ("photos", "videos", "DAVIS2016"):
         (tmp_path / name).mkdir()
-    for name in ("flow", "model"):
-        shutil.copytree(RELEASED / name, tmp_path / name)
+    shutil.copytree(LATEST / "flow", tmp_path / "flow")
+    shutil.copytree(RELEASED / "model", tmp_path / "model")
+    record = json.loads((tmp_path / "model/dataset.json").read_text()) | {"schema_version": FORMAT_VERSION}
+    (tmp_path / "model/dataset.json").write_text(json.dumps(record))  # so that gwm train may go on in it
     shutil.copytree(RELEASED / "truth", tmp_path / "ECSSD")
     shutil.copy(RELEASED / "photos/apple.jpg", tmp_path / "photos/a.jpg")
     for name in ("holiday.mp4", "videos/holiday.mp4"):
@@ -221,7 +225,7 @@ def test_the_page_of_export_lists_every_format() -> None:
 
 
 def test_the_advice_on_prepare_and_train(folder: Path) -> None:
-    least, most = steps_for(1, has_probe=True), steps_for(10**9, has_probe=True)
+    least, most = steps_for(1, is_residual=True), steps_for(10**9, is_residual=True)
     assert f"one for each frame, but at least {least} and at most {most:,}" in " ".join(
         PAGES["train"].split()
     )

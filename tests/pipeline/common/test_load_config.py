@@ -170,11 +170,24 @@ def test_a_file_may_name_variables_of_the_environment(
     assert shown.startswith("videos: https://host/in\noutput: ???\n")
 
 
+MASKFORMER_AS_RESOLVED = (
+    "segmenter.architecture=maskformer",
+    "segmenter.num_masks=2",
+    "segmenter.hidden_channels=64",
+    "segmenter.decoder_layers=6",
+    "optimizer.learning_rate=1e-3",
+    "optimizer.weight_decay=0.01",
+    "objective.residual=squared",
+    "objective.frame_loss_scale=null",
+)
+"""A training's fingerprint is taken when each `auto` has a value."""
+
+
 @pytest.mark.parametrize(
     ("cls", "words", "pinned"),
     [
         (PrepareConfig, ["videos=a"], "e4795c99cbe8f98ca8b8068af9c6145a"),
-        (TrainConfig, ["flow=a", "segmenter.architecture=maskformer"], "d4c1bb16230496a01caeca12fd3ed843"),
+        (TrainConfig, ["flow=a", *MASKFORMER_AS_RESOLVED], "d4c1bb16230496a01caeca12fd3ed843"),
         (
             SegmentConfig,
             ["images=a", "model=m", "refine.method=guided_filter"],

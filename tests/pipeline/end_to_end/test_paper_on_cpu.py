@@ -6,7 +6,6 @@ import re
 import shutil
 from dataclasses import astuple
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 import torch
@@ -19,15 +18,12 @@ from gwm.config import TrainConfig
 from gwm.extras.demo.scenes import render_scene, write_davis_layout
 from gwm.formats.flow_reader import open_flow_dataset
 from gwm.tracking.mlflow_logger import MlflowLogger
-from gwm.training import starts
-from gwm.training.batches import BatchLoader
-from gwm.training.loop import Rank
-from gwm.training.recipe import with_recipe
+from gwm.training.recipe import with_auto_options, with_recipe_steps
 from gwm_model import load_object_finder, recipe
 from gwm_model.config import CONFIG_FILE, WEIGHTS_FILE
 from gwm_model.download import PAPER_BACKBONES
 from gwm_model.networks.dinov2 import DinoV2
-from gwm_model.networks.segmenter import Segmenter, load_segmenter
+from gwm_model.networks.segmenter import load_segmenter
 from gwm_model.recipe import recipe_for
 from tests.helpers.paths import PROJECT
 
@@ -60,15 +56,33 @@ def small_model(rendered_flow: str, dinov2_weights: str, tmp_path_factory: pytes
     return model
 
 
+FROM_SCRATCH = "segmenter.architecture=maskformer", "segmenter.num_masks=4", "segmenter.reduced_channels=auto"
+
+
+@pytest.fixture(scope="module")
+def from_scratch(rendered_flow: str, dinov2_weights: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    model = tmp_path_factory.mktemp("scratch") / "model"
+    run("train", rendered_flow, str(model), *SMALL, *FROM_SCRATCH, "num_steps=4")
+    return model
+
+
+def test_the_motion_loss_alone_trains_no_probe_and_the_first_region_is_the_background(
+    small_model: Path,
+) -> None:
+    segmenter = load_segmenter(small_model)
+    assert (segmenter.config.architecture, segmenter.object_probe) == ("residual", None)
+    assert segmenter.usual_border == (1, 0, 0, 0)
+
+
 def test_the_loss_falls_between_one_and_zero(small_model: Path) -> None:
     losses = [values["loss"] for values in json.loads((small_model / "metrics.json").read_text())]
     assert 1 > losses[0] > losses[-1] > 0
 
 
 def test_the_model_knows_its_background_and_one_of_an_earlier_version_does_without(
-    small_model: Path, tmp_path: Path
+    from_scratch: Path, tmp_path: Path
 ) -> None:
-    segmenter = load_segmenter(small_model)
+    segmenter = load_segmenter(from_scratch)
     assert sum(segmenter.usual_border) == pytest.approx(1, abs=1e-3)
     masks = torch.eye(4).repeat_interleave(2, 1).view(1, 4, 8, 1).expand(-1, -1, -1, 8)  # four stripes
     features = torch.eye(128)[:8].T.reshape(1, 128, 8, 1).expand(-1, -1, -1, 8)
@@ -90,56 +104,14 @@ def test_the_model_knows_its_background_and_one_of_an_earlier_version_does_witho
 
 @pytest.mark.parametrize(("usual_border", "warns"), [((0, 0, 0.53, 0.47), True), ((0, 0.1, 0.9, 0), False)])
 def test_a_model_that_has_divided_its_background_is_warned_of(
-    small_model: Path, rendered_flow: str, tmp_path: Path, usual_border: tuple[float, ...], warns: bool
+    from_scratch: Path, rendered_flow: str, tmp_path: Path, usual_border: tuple[float, ...], warns: bool
 ) -> None:
-    model = shutil.copytree(small_model, tmp_path / "model")
+    model = shutil.copytree(from_scratch, tmp_path / "model")
     description = json.loads((model / CONFIG_FILE).read_text())
     (model / CONFIG_FILE).write_text(json.dumps(description | {"usual_border": usual_border}))
-    run("train", rendered_flow, str(model), *SMALL)
+    run("train", rendered_flow, str(model), *SMALL, *FROM_SCRATCH, "num_steps=4")
     summary = json.loads((model / "summary.json").read_text())
     assert ("divided the background" in (summary.get("warning") or "")) == warns
-
-
-@pytest.fixture
-def short_trials(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Three starts of four steps fit into a training of SMALL."""
-    monkeypatch.setattr(starts, "TRIAL_STEPS", 4)
-    monkeypatch.setattr(starts, "MAX_STARTS", 3)
-
-
-@pytest.mark.usefixtures("short_trials")
-def test_the_trial_of_a_good_first_start_changes_nothing(
-    small_model: Path, rendered_flow: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    measure_border = Mock(return_value=(0.0, 0.0, 0.02, 0.98))
-    monkeypatch.setattr(starts, "measure_border", measure_border)
-    run("train", rendered_flow, str(tmp_path), *SMALL)
-    assert measure_border.call_count == 1
-    assert (tmp_path / WEIGHTS_FILE).read_bytes() == (small_model / WEIGHTS_FILE).read_bytes()
-
-
-@pytest.mark.usefixtures("short_trials", "dinov2_weights")
-@pytest.mark.parametrize("background_shares", [(0.6, 0.96), (0.6, 0.9, 0.7)])
-def test_a_training_repeats_the_trial_that_divided_the_background_least(
-    rendered_flow: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, background_shares: tuple[float, ...]
-) -> None:
-    tried: list[torch.Tensor] = []
-    trained: list[torch.Tensor] = []
-
-    def weights(segmenter: Segmenter) -> torch.Tensor:
-        return torch.cat([parameter.detach().flatten() for parameter in segmenter.head.parameters()])
-
-    def measure_border(loader: BatchLoader, _: object) -> tuple[float, ...]:
-        background_share = background_shares[len(tried)]
-        tried.append(weights(loader.segmenter))
-        return background_share, 1 - background_share, 0, 0
-
-    monkeypatch.setattr(starts, "measure_border", measure_border)
-    monkeypatch.setattr(Rank, "after_step", lambda rank: trained.append(weights(rank.segmenter)))
-    run("train", rendered_flow, str(tmp_path), *SMALL, "num_steps=12")
-    after_as_many_steps = trained[starts.TRIAL_STEPS - 1]
-    assert len(tried) == len(background_shares)
-    assert [number for number, each in enumerate(tried) if torch.equal(each, after_as_many_steps)] == [1]
 
 
 @pytest.mark.parametrize(
@@ -163,12 +135,16 @@ def test_a_training_takes_the_recipe_of_its_flow_but_for_stated_values(
     monkeypatch.setattr(recipe, "SMALLEST_FRAMES", 5)  # the flow has 20 frames of two videos
 
     def settled(*words: str) -> tuple[object, ...]:
-        config = load_config(TrainConfig, str(PAPER / "cpu/train.yaml"), ["flow=f", "output=o", *words])
-        config = with_recipe(config, open_flow_dataset(rendered_flow), None)
-        return *config.segmenter.head_channels(), *config.optimizer.rate_and_decay(), config.num_steps
+        flow = open_flow_dataset(rendered_flow)
+        config = load_config(TrainConfig, None, ["flow=f", "output=o", *words])
+        config = with_auto_options(with_recipe_steps(config, flow, None), flow, None, None)
+        sizes = config.segmenter.reduced_channels, config.segmenter.hidden_channels
+        return *sizes, config.optimizer.learning_rate, config.optimizer.weight_decay, config.num_steps
 
-    assert settled() == (256, 128, 0.0025, 0.375, 2400)
-    assert settled("batch_size=16")[-1] == 1200
+    assert settled() == (256, 128, 0.0025, 0.375, 0)  # the default head takes a step for each frame
+    assert settled(*FROM_SCRATCH) == (256, 128, 0.0025, 0.375, 2400)
+    assert settled(*FROM_SCRATCH, "batch_size=16")[-1] == 1200
+    assert settled("segmenter.architecture=unet") == (None, 64, 0.001, 0.01, 0)
     stated = "segmenter.hidden_channels=64", "optimizer.weight_decay=0", "num_steps=7"
     assert settled(*stated) == (256, 64, 0.0025, 0, 7)
 
@@ -179,7 +155,7 @@ def test_a_resumed_training_with_a_small_cache_says_so_and_gives_the_same_model(
     shutil.copytree(small_model, tmp_path, dirs_exist_ok=True)
     for file in (*tmp_path.glob("segmenter.*"), max(tmp_path.glob("training/step_*"))):
         file.unlink()
-    run("train", rendered_flow, str(tmp_path), *SMALL, "cache.max_bytes=50000")
+    run("train", rendered_flow, str(tmp_path), *SMALL, "cache.max_bytes=400000")
     messages = capsys.readouterr().err
     assert "resumes from step 20" in messages
     assert messages.count("the feature cache has room for 7 of the") == 1
@@ -192,13 +168,16 @@ def test_each_frame_passes_the_backbone_once(
 ) -> None:
     write_davis_layout(tmp_path / "davis", {"scene": render_scene(0, num_frames=8)})
     batch_sizes = []
-    keys = DinoV2.keys
+    forward = DinoV2.forward
 
-    def counted_keys(network: DinoV2, images: torch.Tensor, blocks: tuple[int, ...]) -> list[torch.Tensor]:
+    def counted(network: DinoV2, images: torch.Tensor, blocks: tuple[int, ...]) -> list[torch.Tensor]:
         batch_sizes.append(len(images))
-        return keys(network, images, blocks)
+        return forward(network, images, blocks)
 
-    monkeypatch.setattr(DinoV2, "keys", counted_keys)
+    monkeypatch.setattr(DinoV2, "forward", counted)
+    monkeypatch.setattr(
+        "gwm.extras.recordings.check.motion_agreements", lambda *_: []
+    )  # it labels a frame anew
     run("evaluate", str(small_model), f"{tmp_path}/davis", f"output={tmp_path}/scores")
     assert sum(batch_sizes) == 8
     batch_sizes.clear()
@@ -217,7 +196,7 @@ def test_segment_says_how_it_merged_and_shows_the_regions(
     assert summary["merging"] == {
         "method": "normalised cut",
         "regions": 4,
-        "features": "keys of vit_small_patch14_dinov2.lvd142m",
+        "features": "tokens of vit_small_patch14_dinov2.lvd142m",
         "affinity": "patches",
     }
     assert tags["gwm.merging.method"] == "normalised cut"

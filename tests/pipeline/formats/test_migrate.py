@@ -35,10 +35,10 @@ def rewritten(
         ("masks", "names_apart", {}, False),
         ("masks", "names_apart", {"images": "photos.csv"}, True),
         ("shared", "names_apart", {}, True),
-        ("killed-model", "frame_shape", {}, False),
-        ("killed-model", "frame_shape", {"segmenter.num_masks": 4}, True),
-        ("killed-model", "frame_shape", {"initial_model_sha256": "0"}, True),
-        ("killed-paper", "frame_shape", {}, True),
+        ("model", "frame_shape", {}, False),
+        ("model", "frame_shape", {"segmenter.num_masks": 4}, True),
+        ("model", "frame_shape", {"initial_model_sha256": "0"}, True),
+        ("paper", "frame_shape", {}, True),
         ("flow", "keyframes", {}, True),
     ],
 )
@@ -70,10 +70,7 @@ def test_an_output_of_a_later_version_is_refused(tmp_path: Path) -> None:
         check_kind("prepare", rewritten(LATEST / "flow", tmp_path, schema_version=migrate.FORMAT_VERSION + 1))
 
 
-def test_an_architecture_that_is_not_continued_closes_only_its_unfinished_trainings(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(migrate, "CONTINUED_ARCHITECTURES", {"unet"})
+def test_of_the_replaced_heads_only_unfinished_trainings_are_closed() -> None:
     names = ("model", "killed-model", "paper", "killed-paper", "learned/model")
     assert [name for name in names if read_record(str(LATEST / name)).is_closed] == [
         "killed-model",
@@ -117,7 +114,8 @@ def test_a_closed_output_that_is_unfinished_advises_no_rerun(
     monkeypatch.setattr("gwm.cli.unfinished.SILENT_AFTER_S", 0)
     output = rewritten(LATEST / "killed-masks", tmp_path, without="keys")
     assert main(["export", output, str(tmp_path / "png"), "format=png"]) == 1
-    assert "was interrupted: use what exists with allow_unfinished=true." in capsys.readouterr().err
+    advice = "finish it with the gwm that began it, or use what exists with allow_unfinished=true."
+    assert f"was interrupted: {advice}" in capsys.readouterr().err
 
 
 def test_videos_that_a_rerun_has_checked_are_no_longer_doubtful(tmp_path: Path) -> None:

@@ -106,8 +106,8 @@ def test_without_the_guard_files_are_lost(
     "name",
     [
         "report.html",
-        "model/segmenter.json",
-        "new-scenes/images/scene-08.jpg",
+        "2-model/segmenter.json",
+        "truth/new-images/a.png",
         "truth/Annotations/480p/scene-0/00000.png",
     ],
 )

@@ -17,6 +17,7 @@ from gwm.common.errors import GwmError, UnitError
 from gwm.inputs.files import present
 from gwm.inputs.kinds import Source
 from gwm.io import retries, s3, storage
+from gwm.io.arrow import arrow_filesystem
 from gwm.media.frames import all_frames
 from gwm.media.video import decode_frames, probe
 from tests.helpers.fault_proxy import FaultProxy, Faults, fault_proxy
@@ -54,7 +55,7 @@ def everything(place: str) -> dict[str, Any]:
     storage.write_bytes(url, b"first")
     storage.write_bytes(url, b"again")
     storage.write_bytes(storage.join(place, "large"), PAYLOAD)
-    filesystem, path = storage.arrow_filesystem(storage.join(place, "by arrow"))
+    filesystem, path = arrow_filesystem(storage.join(place, "by arrow"))
     with filesystem.open_output_stream(path) as stream:  # as Ray Train uploads a checkpoint
         stream.write(PAYLOAD)
     with storage.open_write(storage.join(place, "by pieces")) as file:

@@ -15,6 +15,7 @@ from gwm.common.console import without_secrets
 from gwm.common.errors import GwmError
 from gwm.config import EstimateFlowConfig, PrepareConfig, SegmentConfig
 from gwm.io import config_paths, storage
+from gwm.io.listing import TEMPORARY_PREFIX
 from gwm.io.s3 import PatientS3
 from gwm.io.storage_errors import explain
 from tests.helpers.fault_proxy import Faults, fault_proxy

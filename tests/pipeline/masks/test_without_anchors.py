@@ -39,7 +39,7 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> str:
     folder, backbone = tmp_path_factory.mktemp("residual"), BackboneConfig(weights="none", blocks=(0,))
     torch.manual_seed(0)
     segmenter = Segmenter(
-        SegmenterConfig(architecture="residual", height_px=56, width_px=84, backbone=backbone)
+        SegmenterConfig(architecture="residual", num_masks=2, height_px=56, width_px=84, backbone=backbone)
     )
     save_segmenter(with_edges(segmenter.eval(), torch.from_numpy(FRAMES).permute(0, 3, 1, 2)), folder)
     return str(folder)

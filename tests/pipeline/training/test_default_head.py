@@ -26,6 +26,9 @@ from gwm.training.loop import TrainJob
 from gwm.training.pseudo_labels import PseudoLabels
 from gwm.training.sample_cache import SampleCache, nameless_file
 from gwm_model import load_segmenter
+from gwm_model.networks.heads import joined
+from gwm_model.networks.residual_head import enlarged
+from gwm_model.networks.residual_maskformer import moving_logits
 from gwm_model.scene.background import Background
 from tests.helpers import default_model
 from tests.helpers.pretended_gpu import pretended_gpu
@@ -76,8 +79,9 @@ def assert_learned_alike(config: TrainConfig, expected: TrainConfig) -> None:
         written(expected, "held_out.json")["trained"], abs=0.03
     )
     images = reference.resize(torch.from_numpy(SCENE.frames[:1]).permute(0, 3, 1, 2))
-    logits, prior = reference(images)[:, 1:], reference.residual_head.prior_logits(reference.features(images))
-    assert (model(images)[:, 1:] - logits).norm() < 0.05 * (logits - prior).norm()
+    logits = moving_logits(reference(images))
+    prior = enlarged(reference.general_probe().linear(joined(reference.features(images))))[:, 0]
+    assert (moving_logits(model(images)) - logits).norm() < 0.05 * (logits - prior).norm()
 
 
 @pytest.mark.slow

@@ -23,6 +23,7 @@ from gwm.training.label_store import FOLDER, LabelStore, encode_label
 from gwm.training.log import Listener
 from gwm.training.loop import TrainJob
 from gwm.training.pseudo_labels import PseudoLabels
+from gwm.training.shapes import FrameShapes
 from gwm.training.validation import validation_frames
 from gwm_model.learning.labeller import FrameLabel
 from gwm_model.scene.background import Background
@@ -72,7 +73,8 @@ def test_a_unit_of_a_long_video_has_only_the_shards_that_its_background_needs(
     units = [*label_job.units_of(reader, range(0, 24, 3))]
     assert (len(units), max(len(unit.flow.shards) for unit in units)) == (8, 1 + 3)
     whole = PseudoLabels(reader, MASK_SIZE, CPU)
-    for unit in label_job.ComputeCues(TrainConfig(flow="", output=""), MASK_SIZE).work(units[0]):
+    shapes = FrameShapes(usual_input=MASK_SIZE, usual_mask=MASK_SIZE, inputs=None)
+    for unit in label_job.ComputeCues(TrainConfig(flow="", output=""), shapes).work(units[0]):
         assert np.array_equal(unit.cues[0][1], cues(whole, 0))
 
 
@@ -110,28 +112,28 @@ def label(value: int) -> bytes:
 
 
 def values(store: LabelStore, ids: range) -> list[int | None]:
-    return [None if (found := store.get(each)) is None else int(found.label[0, 0]) for each in ids]
+    return [None if (found := store.get(each, MASK_SIZE)) is None else int(found.label[0, 0]) for each in ids]
 
 
 def test_labels_are_read_on_demand_and_a_damaged_one_can_be_replaced(tmp_path: Path) -> None:
-    store = LabelStore(str(tmp_path), MASK_SIZE)
+    store = LabelStore(str(tmp_path))
     for ids in ((3, 0), (1,)):
         for frame_id in ids:
             store.add(frame_id, label(10 + frame_id))
         store.write()
-    store, again = (LabelStore(str(tmp_path), MASK_SIZE) for _ in range(2))
+    store, again = (LabelStore(str(tmp_path)) for _ in range(2))
     assert values(store, range(4)) == [10, 11, None, 13]
     larger = max((tmp_path / FOLDER).glob("*.bin"), key=lambda file: file.stat().st_size)
     larger.write_bytes(larger.read_bytes()[:-1])
     assert values(again, range(4)) == [None, 11, None, 13]
     again.add(0, label(10))
     again.write()
-    assert values(LabelStore(str(tmp_path), MASK_SIZE), range(4)) == [10, 11, None, 13]
+    assert values(LabelStore(str(tmp_path)), range(4)) == [10, 11, None, 13]
 
 
 def test_a_damaged_file_of_labels_is_left_out(tmp_path: Path) -> None:
-    store = LabelStore(str(tmp_path), MASK_SIZE)
+    store = LabelStore(str(tmp_path))
     store.add(1, label(11))
     store.write()
     (tmp_path / FOLDER / "damaged.parquet").write_bytes(b"PAR1")
-    assert values(LabelStore(str(tmp_path), MASK_SIZE), range(2)) == [None, 11]
+    assert values(LabelStore(str(tmp_path)), range(2)) == [None, 11]

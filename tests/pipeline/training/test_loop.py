@@ -49,7 +49,8 @@ def test_training_leaves_a_segmenter_losses_and_pictures(train_config: TrainConf
     assert [event["step"] for event in events if "picture" in event] == [6, 12]
     assert [event["values"]["step"] for event in events if "values" in event] == list(range(1, 13))
     assert np.isfinite(learned(final_state(events))).all()
-    assert load_segmenter(train_config.output).config == train_config.segmenter
+    asked = train_config.segmenter
+    assert load_segmenter(train_config.output).config == asked.with_sizes(asked.head_sizes())
 
 
 @pytest.mark.parametrize(

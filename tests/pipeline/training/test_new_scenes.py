@@ -19,7 +19,7 @@ from gwm.cli.main import main
 from gwm.commands.train import train
 from gwm.config import TrainConfig
 from gwm.extras.demo.scenes import write_video
-from gwm.formats.checkpoints import Checkpoints, TrainingState, from_bytes, to_bytes
+from gwm.formats.checkpoints import Checkpoints
 from gwm.formats.comparison import read_comparison, write_comparison
 from gwm.formats.flow_reader import open_flow_dataset
 from gwm.report.training import no_gain_warning, write_training_report
@@ -158,15 +158,6 @@ def test_each_validation_probe_is_centred_on_its_own_videos(trained: TrainConfig
     own = [folds.probes_of(video)[-1] for video in np.unique(folds.fold, return_index=True)[1]]
     assert len(centres[own].unique(dim=0)) == split.NUM_FOLDS
     torch.testing.assert_close(centres[own].mean(0), segmenter.object_probe.centre, atol=1e-3, rtol=0)
-
-    # A checkpoint of an earlier version has one centre, with which its probes go on.
-    loop.add_validation_probes(segmenter, folds)
-    probes, optimizer = segmenter.residual_head.validation_probes, torch.optim.AdamW(segmenter.parameters())
-    probes.centre = centres[0]
-    earlier = to_bytes(segmenter, optimizer, TrainingState())
-    probes.centre = torch.zeros_like(centres)
-    from_bytes(earlier, segmenter, optimizer)
-    assert torch.equal(probes.centre, centres[0].expand_as(centres))
 
 
 def test_a_training_that_did_not_help_says_so(trained: TrainConfig, tmp_path: Path) -> None:

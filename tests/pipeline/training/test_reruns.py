@@ -151,7 +151,7 @@ def test_mlflow_lists_each_flow_dataset(
     ],
 )
 def test_default_steps_follow_the_batch_size(num_frames: int, batch_size: int, num_steps: int) -> None:
-    assert steps_for(num_frames, has_probe=True, batch_size=batch_size) == num_steps
+    assert steps_for(num_frames, is_residual=True, batch_size=batch_size) == num_steps
 
 
 @pytest.mark.parametrize(("num_steps", "between"), [(300, 100), (2000, 100), (2001, 120), (20_000, 1000)])

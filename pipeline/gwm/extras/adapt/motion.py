@@ -39,13 +39,16 @@ from gwm.training.job import begin_training, train_segmenter
 from gwm.training.sample_cache import SampleCache, nameless_file
 from gwm.training.validation import Validation, regions_of
 from gwm_model.config import CONFIG_FILE, ObjectiveConfig, OptimizerConfig, SegmenterConfig
+from gwm_model.inference.region_predictor import as_two_regions
 from gwm_model.learning.objective import training_loss
 from gwm_model.networks.general import general_probe
 from gwm_model.networks.heads import LinearProbe
 from gwm_model.networks.segmenter import Segmenter
+from gwm_model.networks.two_region_head import TwoRegionHead
+from gwm_model.recipe import SMALLEST
 
-FINE_TUNING = OptimizerConfig(learning_rate=3e-4, warmup_steps=10)
-"""The optimizer config for a model that was already trained on motion."""
+FINE_TUNING_SHARE = 0.3
+"""A model that was already trained on motion gets this share of the usual learning rate."""
 SHORT_FRAMES, SHORT_BATCH, SHORT_SHARE = 64, 4, 0.6
 """With at most SHORT_FRAMES frames, training uses batches of SHORT_BATCH and SHORT_SHARE of the steps.
 
@@ -202,7 +205,8 @@ def train_config(
     config = job.config
     start, segmenter, optimizer = None, config.segmenter, OptimizerConfig()
     if job.model is not None:
-        start, segmenter, optimizer = job.model.url, job.model.segmenter().config, FINE_TUNING
+        start, segmenter = job.model.url, job.model.segmenter().config
+        optimizer = fine_tuning(job.model.segmenter())
         if segmenter.architecture == "linear":
             start, optimizer = storage.join(work, "start"), OptimizerConfig()
             fresh = with_fresh_head(job.model.segmenter(), config.segmenter)
@@ -223,6 +227,14 @@ def train_config(
         checkpoint_every_steps=max(1, config.num_steps // CHECKPOINTS),
         picture_every_steps=config.num_steps,
     )
+
+
+def fine_tuning(start: Segmenter) -> OptimizerConfig:
+    """Returns the optimiser for a model that was trained on motion. A `TwoRegionHead` gives way to a new head."""
+    if isinstance(start.head, TwoRegionHead):
+        return OptimizerConfig()
+    usual_rate, _ = OptimizerConfig().rate_and_decay(SMALLEST if start.config.reduced_channels else None)
+    return OptimizerConfig(learning_rate=FINE_TUNING_SHARE * usual_rate, warmup_steps=10)
 
 
 def better_model(
@@ -263,10 +275,9 @@ def with_fresh_head(taught: Segmenter, config: SegmenterConfig) -> Segmenter:
     """
     own = taught.config
     config = replace(config, backbone=own.backbone, height_px=own.height_px, width_px=own.width_px)
-    prior = (
-        general_probe(taught.backbone) if config.uses_general_model and config.suits_residual_head else None
-    )
+    prior = general_probe(taught.backbone) if config.uses_general_model else None
     config = replace(config, architecture="maskformer" if prior is None else "residual")
+    config = config.with_sizes(config.head_sizes())
     segmenter = Segmenter(replace(config, backbone=replace(own.backbone, weights="none")))
     if prior is not None and segmenter.residual_head is not None:
         segmenter.residual_head.prior.load_state_dict(prior.state_dict())
@@ -282,7 +293,9 @@ def unexplained_flow(segmenter: Segmenter, flow: FlowDataset, objective: Objecti
     with uncached_loader(segmenter.eval(), flow, objective) as loader:
         for frame in ids:
             batch = loader.batch([frame]).to("cpu")
-            masks, _ = regions_of(segmenter, batch)
+            masks, features = regions_of(segmenter, batch)
+            if segmenter.finds_objects(still=False):  # more regions would always explain more
+                masks = as_two_regions(masks, features)
             losses += [float(training_loss(masks, each, objective)) for each in batch.flow.unbind(1)]
     return float(np.mean(losses))
 

@@ -25,7 +25,6 @@ from gwm.formats.model import (
     builtin_segmenter,
     check_precision,
     fresh_segmenter,
-    with_original_architecture,
 )
 from gwm.formats.record import DatasetRecord, read_record
 from gwm.inputs.files import READ_AT_ONCE
@@ -37,6 +36,7 @@ from gwm.labels.truth.pictures import Picture
 from gwm.resume.moves import change_since_training, follow_inputs, listing_digest, stamps_digest
 from gwm.roi import RegionsOfInterest
 from gwm.tracking.registered_model import model_folder
+from gwm.training.recipe import as_recorded
 from gwm_model.config import CONFIG_FILE, ObjectiveConfig
 from gwm_model.extras.adapt.examples import Example
 from gwm_model.images import anchor_positions
@@ -178,12 +178,13 @@ def open_job(
             raise GwmError(
                 f"model={start.url} was fitted to examples, which training without them would undo: add examples=."
             )
+    existing = read_record(config.output)
+    config = replace(config, segmenter=as_recorded(config.segmenter, "segmenter", existing))
+    objective = as_recorded(objective, "objective", existing)
     options = {f"objective.{name}": value for name, value in flatten(objective).items()}
     contents = {key: value for key, value in options.items() if (key, value) not in NEUTRAL.items()}
     contents["model_sha256"] = None if start is None else start.sha256
     contents |= {"examples_sha256": examples_sha256} if examples_sha256 else {}
-    existing = read_record(config.output)
-    config = replace(config, segmenter=with_original_architecture(config.segmenter, existing))
     job = resolve("adapt", config, existing, contents, layout=ADAPTATION, model=start, sources=sources)
     check_job_precision(job)
     return job.without("precision"), objective  # stills are fitted in one go, so precisions never mix

@@ -1,4 +1,4 @@
-"""The output folder of either demo: the check before any work, and its summary."""
+"""The output folder of the demo: the check before any work, and its summary."""
 
 from collections.abc import Mapping
 from typing import Any

@@ -1,95 +1,176 @@
-"""Builds the report and the summary of `gwm demo` from the outputs of its commands."""
+"""Builds the report and the summary of `gwm demo` from the outputs of its three jobs."""
 
-from collections.abc import Callable, Mapping
+import time
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
+from statistics import fmean
 from typing import Any
 
 from gwm.config import DecodeLimits
-from gwm.extras.demo.folder import Summaries, write_summary
-from gwm.extras.demo.networks import SEGMENTERS
-from gwm.extras.evaluate.report import frame_scores, read_score_table, score_tables
+from gwm.extras.demo.folder import Summaries, total_units, write_summary
+from gwm.extras.demo.inputs import truth_of, video_name
+from gwm.extras.demo.sample import spread_frames
+from gwm.extras.evaluate.metrics import jaccard
 from gwm.formats.dataset import Dataset
-from gwm.formats.masks import Inputs
+from gwm.formats.masks import Inputs, MaskRow, mask_rows
 from gwm.formats.names import sequence_name
+from gwm.formats.rle import decode_mask
 from gwm.io import storage
+from gwm.labels.mask_files import read_truth
 from gwm.report.curves import read_losses
 from gwm.report.draw import draw_samples
-from gwm.report.masks import RANKED_BY, overlay_links
-from gwm.report.page import NAME, Block, Report, Sample
-from gwm.report.samples import chosen_masks, mask_to_draw, quarantined_units
-from gwm.report.training import held_out_samples
+from gwm.report.page import NAME, Block, Report, Sample, write_report
+from gwm.report.samples import mask_to_draw, quarantined_units
+from gwm_model.images import anchor_positions
 
-RECORDING = "recording"
-"""The folder with the rendered recording of a fixed camera, and its results."""
-NUM_SAMPLES = 24
-Below = Callable[..., str]
-"""A function that returns the path of a name in the demo's output folder, or without a name that folder's path."""
-
-
-def held_out_blocks(model: str, training: Mapping[str, Any]) -> list[Block]:
-    """Returns a report block that compares the trained and the built-in model on held-out frames, if there are any."""
-    samples = held_out_samples(model) if training.get("held_out") else []
-    text = "Each trained mask comes from a model that was trained without that video. model/report.html has the scores."
-    return [Block(title="Videos that training did not see", text=text, samples=samples)] if samples else []
+FLOW, MODEL, MASKS = "1-flow", "2-model", "3-masks"
+"""The output folders of `gwm prepare`, `gwm train` and `gwm segment`."""
+NUM_FRAMES_SHOWN, NUM_IMAGES_SHOWN = 4, 3
+LEAD = (
+    "A network was trained on videos without any labels. It divides a single image into regions, and the loss asks "
+    "that one quadratic motion explains the optical flow of each region. DINO features merge them into object and "
+    "background. The flow is used only for training: the network sees one image at a time."
+)
 
 
-def in_words(recording: Mapping[str, float]) -> dict[str, str]:
-    """Formats the scores of `demo_recording`, if there are any, as facts for the report."""
-    if not recording:
-        return {}
-    events = "{events} found, {true_events} true; times within {event_error_s:.1f} s".format_map(recording)
-    return {"events of the recording": events, "its tracks": f"HOTA {100 * recording['hota']:.1f}"}
-
-
-def demo_report(source: str, summaries: Summaries, below: Below, facts: Mapping[str, str]) -> Report:
-    """Returns the content of the demo's report, which it reads from the commands' outputs."""
-    masks, inputs = Dataset.read(below("masks"), kind="masks"), Inputs(source, DecodeLimits())
-    samples = [mask_to_draw(row, inputs) for row in chosen_masks(masks, NUM_SAMPLES)]
-    scored = summaries.get("evaluate")
-    table = read_score_table(below("scores")) if scored else None
-    if table is not None:
-        j, truth = frame_scores(table), storage.join(below("truth"), "Annotations", "480p")
-        samples = [with_truth(sample, j, truth) for sample in samples]
-    is_default = facts.get("segmenter") == SEGMENTERS["residual"][1]
-    start = " Training started from the built-in model, which finds salient objects."
-    recording, overlays = f"{RECORDING}/found/{NAME}", [f"masks/{link}" for link in overlay_links(masks)]
-    return Report(
-        title="Guess What Moves: objects learned from motion",
-        lead="A segmenter was trained on videos without any labels. It predicts from a single frame which regions "
-        "will move together, and the optical flow scores that prediction. The flow is used only for training: "
-        "every mask below was predicted from one image." + (start if is_default else ""),
-        facts=facts,
-        headline=(f"{100 * scored['j_mean']:.1f}", "mean J, per cent") if scored else None,
-        samples=draw_samples(samples, DecodeLimits(), below("flow")),
-        ranked_by="J" if scored else RANKED_BY,
-        scores=score_tables(table, scored) if scored else None,
-        losses=read_losses(below("model")),
-        failures=quarantined_units(Dataset.read(below("flow"), kind="flow")) + quarantined_units(masks),
-        num_failures=sum(summary["units"]["quarantined"] for summary in summaries.values()),
-        commands=[*summaries.values()],
-        links=[recording, *overlays] if storage.exists(below(recording)) else overlays,
-    )
-
-
-def with_truth(sample: Sample, j: Mapping[tuple[str, int], float], truth: str) -> Sample:
-    """Returns a report sample with the path of its ground truth added, and with its J as the score."""
-    name, index = sequence_name(sample.name), sample.frame_index or 0
-    truth_url = storage.join(truth, name, f"{index:05d}.png")
-    return replace(sample, score=j.get((name, index)), truth_url=truth_url)
-
-
-def demo_summary(
+def write_results(
+    output: str,
+    images: str,
     summaries: Summaries,
-    below: Below,
-    seconds: float,
-    recording: Mapping[str, float] | None = None,
-    new_scenes: Mapping[str, float] | None = None,
+    *,
+    are_rendered: bool,
+    typed: Sequence[str],
+    open_mlflow: str,
+    facts: Mapping[str, str],
+    warning: str,
+    began: float,
 ) -> dict[str, Any]:
-    """Writes and returns summary.json, with the unit counts of all commands, and J if there is ground truth."""
-    scored = summaries.get("evaluate", {})
+    """Writes report.html and summary.json; returns the summary. `images` were segmented, and have a J if rendered."""
+    below = partial(storage.join, output)
+    flow, masks = Dataset.read(below(FLOW), kind="flow"), Dataset.read(below(MASKS), kind="masks")
+    scores = _scores(masks, output) if are_rendered else {}
+    inputs = Inputs(images, DecodeLimits())
+    pictures = _picture_blocks(flow, masks, inputs, output if are_rendered else None, scores)
+    runs = Block(
+        title="The three jobs",
+        text=f"To see their runs in MLflow, type: {open_mlflow}",
+        header=("command", "ran on"),
+        rows=[(line, _ran_on(summary)) for line, summary in zip(typed, summaries.values(), strict=True)],
+    )
+    report = Report(
+        title="Guess What Moves: objects learned from motion",
+        lead=LEAD,
+        warning=f"{warning} {_left_out_warning(summaries)}".strip(),
+        headline=(f"{100 * scores['j_mean']:.1f}", "mean J of the videos, per cent") if scores else None,
+        blocks=[*pictures, runs],
+        facts={**facts, "merging": ", ".join(_merging(summaries["segment"]["merging"]))},
+        losses=read_losses(below(MODEL)),
+        failures=quarantined_units(flow) + quarantined_units(masks),
+        num_failures=total_units(summaries)["quarantined"],
+        commands=[*summaries.values()],
+        links=[f"{MODEL}/{NAME}", f"{MASKS}/{NAME}"],
+    )
+    write_report(below(NAME), report)
     results = {
-        **{key: scored[key] for key in ("protocol", "j_mean", "sequences", "frames") if key in scored},
-        **({RECORDING: recording} if recording else {}),
-        **({"new_scenes": new_scenes} if new_scenes else {}),
+        **scores,
+        "optical_flow": flow.record.text("estimate_flow.estimator"),
+        "engines": {name: each.get("engine") for name, each in summaries.items()},
+        "num_workers": summaries["train"].get("num_workers"),
+        "merging": summaries["segment"]["merging"],
+        "mlflow": open_mlflow,
     }
-    return write_summary(below(), summaries, seconds, results)
+    return write_summary(output, summaries, time.monotonic() - began, results)
+
+
+def _ran_on(summary: Mapping[str, Any]) -> str:
+    """Returns a job's engine and number of DDP workers as text for the report.
+
+    The summary lacks both if the training was killed just before writing it.
+    """
+    engine, num_workers = summary.get("engine", ""), summary.get("num_workers", 1)
+    return f"{engine}, {num_workers} DDP workers" if num_workers > 1 else str(engine)
+
+
+def _merging(merging: Mapping[str, Any]) -> Iterator[str]:
+    yield f"{merging['regions']} regions by {merging['method']}"
+    if "features" in merging:
+        yield f"comparing {merging['features']}"
+
+
+def _scores(masks: Dataset, output: str) -> dict[str, Any]:
+    """Returns the label-free J of each rendered video, their mean, and the mean J of the new images."""
+    frames, images = defaultdict[str, list[float]](list), list[float]()
+    for row in _rows(masks):
+        if row.mask_rle is None or (path := truth_of(row, output)) is None:
+            continue
+        truth, _ = read_truth(path, DecodeLimits())
+        j = jaccard(decode_mask(row.mask_rle, *row.size_px), truth)
+        (images if row.frame_index is None else frames[sequence_name(video_name(row))]).append(j)
+    if not frames or not images:  # all of them have failed
+        return {}
+    sequences = {name: fmean(values) for name, values in sorted(frames.items())}
+    return {
+        "protocol": "label_free",
+        "j_mean": fmean(sequences.values()),
+        "sequences": sequences,
+        "frames": sum(map(len, frames.values())),
+        "j_new_images": fmean(images),
+    }
+
+
+def _rows(masks: Dataset) -> Iterator[MaskRow]:
+    for entry in masks.entries():
+        yield from mask_rows(masks.read_shard(entry.unit))
+
+
+def _picture_blocks(
+    flow: Dataset, masks: Dataset, inputs: Inputs, truth_folder: str | None, scores: Mapping[str, Any]
+) -> Iterator[Block]:
+    """Yields the report's picture blocks: a few frames with their flow, regions and mask, then a few still images.
+
+    `truth_folder` is the demo's output if the inputs are rendered, and else None.
+    """
+    sampled = spread_frames(flow)
+    origins = {frame.file_name: (frame.video, frame.frame_index) for frame in sampled}
+    shown = [sampled[position] for position in anchor_positions(len(sampled), NUM_FRAMES_SHOWN)]
+    wanted = {origins[frame.file_name] for frame in shown}
+    frames, images = list[Sample](), list[Sample]()
+    for row in _rows(masks):
+        own_name = video_name(row) if truth_folder else row.source
+        name, frame_index = origins.get(row.source, (own_name, row.frame_index))
+        is_shown_image = frame_index is None and len(images) < NUM_IMAGES_SHOWN
+        if row.error or not (is_shown_image or (name, frame_index) in wanted):
+            continue
+        sample = replace(
+            mask_to_draw(row, inputs),
+            name=name,
+            frame_index=frame_index,
+            masks={"merged mask": row.mask_rle},
+            truth_url=truth_of(row, truth_folder) if truth_folder else None,
+        )
+        (images if is_shown_image else frames).append(sample)
+    yield Block(
+        title="Frames of the videos",
+        text="The flow's colour is the direction of the motion. Each region has a colour of its own.",
+        samples=draw_samples(frames, DecodeLimits(), flow.url),
+    )
+    if images and truth_folder:
+        yield Block(
+            title="Images that training did not see",
+            text=f"Their mean J is {100 * scores['j_new_images']:.1f} per cent." if scores else "",
+            samples=draw_samples(images, DecodeLimits(), None),
+        )
+
+
+def _left_out_warning(summaries: Summaries) -> str:
+    """Returns a warning if videos were added after the training began, or else an empty string."""
+    num_frames = summaries["prepare"]["dataset"]["num_rows"]
+    num_left_out = num_frames - summaries["train"]["frames"]
+    if num_left_out <= 0:
+        return ""
+    return (
+        f"{num_left_out:,} of the {num_frames:,} frames with flow were added after the training began. "
+        "To train on them too, give another --output."
+    )

@@ -1,4 +1,4 @@
-"""Writes the sample of a user's videos that `gwm demo --paper --videos` segments: some of the frames with flow."""
+"""Writes the sample of a user's videos that `gwm demo --videos` segments: some of the frames with flow."""
 
 import re
 from pathlib import PurePosixPath

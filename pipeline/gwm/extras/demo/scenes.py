@@ -25,14 +25,6 @@ OUTLINE_ANGLES = 720
 ANGLES = np.arange(OUTLINE_ANGLES) * (2 * np.pi / OUTLINE_ANGLES)
 SUPERSAMPLING = 3
 """The number of samples per pixel along each axis. It is odd, so that the middle one is the pixel's centre."""
-RECORDING_FPS, RECORDING_S = 10, 22
-VISITS = (
-    ((2, 6), (-0.1, 0.25), (1.1, 0.15)),
-    ((9, 14), (-0.1, 0.85), (1.1, 0.45)),
-    ((10, 14), (1.1, 0.85), (-0.1, 0.2)),
-    ((17, 20), (0.2, -0.2), (0.35, 1.2)),
-)
-"""Each visitor's start and end time in seconds, and its start and end position (x, y) as fractions of the frame."""
 NUM_SCENES, NUM_FRAMES = 8, 12
 NUM_FISH = 3
 
@@ -79,24 +71,6 @@ def render_scene(
     if fish:
         scenery = layers[0]
         layers = [scenery, _draw_rock(rng, scenery, height_px, width_px), *map(_as_fish, layers[1:])]
-    return _render(layers, height_px, width_px)
-
-
-def render_recording(height_px: int = 144, width_px: int = 256) -> Scene:
-    """Renders a fixed camera's recording of four passing objects, of which two meet, at RECORDING_FPS."""
-    rng, times_s = np.random.default_rng(0), np.arange(RECORDING_S * RECORDING_FPS) / RECORDING_FPS
-    ones = np.ones_like(times_s)
-    still = _similarities(0 * ones, ones, np.zeros((len(ones), 2)))
-    layers = [Layer(texture=_draw_texture(rng, _draw_palette(rng, hue=0.3)), poses=still)]
-    for number, (span_s, *ends) in enumerate(VISITS):
-        places = np.stack([np.interp(times_s, span_s, axis) for axis in zip(*ends, strict=True)], 1)
-        layers.append(
-            Layer(
-                texture=_draw_texture(rng, _draw_palette(rng, hue=0.6 + 0.15 * number)),
-                poses=_similarities(0.3 * times_s, ones, places * (width_px, height_px)),
-                outline_px=_draw_outline(rng) * 0.11 * height_px,
-            )
-        )
     return _render(layers, height_px, width_px)
 
 
@@ -320,16 +294,6 @@ def _render_frame(
 def _wrapped(position: Float64[np.ndarray, "H W"]) -> np.ndarray:
     """Returns `position % TEXTURE_SIZE` in float32, several times faster than NumPy's remainder."""
     return np.asarray(position - np.floor(position / TEXTURE_SIZE) * TEXTURE_SIZE, np.float32)
-
-
-def mot_text(object_ids: np.ndarray) -> str:
-    """Returns the boxes of the objects in label maps [T, H, W] as the text of a MOTChallenge ground truth file."""
-    lines = []
-    for frame, labels in enumerate(object_ids, 1):
-        for number in np.unique(labels[labels > 0]):
-            left, top, width, height = cv2.boundingRect((labels == number).view(np.uint8))
-            lines.append(f"{frame},{number},{left + 1},{top + 1},{width},{height},1,-1,-1,-1\n")
-    return "".join(lines)
 
 
 def write_scenes(videos: str, truth: str) -> None:

@@ -38,7 +38,7 @@ def train_own_teacher(plan: DistillPlan) -> None:
         )
         prepare(plan.teacher_options().applied_to(flow))
     # A brief try of the command does not wait for a whole teacher.
-    is_brief = config.num_steps < steps_for(num_frames, has_probe=True, batch_size=config.batch_size)
+    is_brief = config.num_steps < steps_for(num_frames, is_residual=True, batch_size=config.batch_size)
     training = TrainConfig(
         flow=flow_url,
         output=ownership.mark_nested(plan.teacher_url),

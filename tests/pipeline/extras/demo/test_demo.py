@@ -1,208 +1,296 @@
+"""`gwm demo` runs the README's chain on Ray, wherever it is started."""
+
+import hashlib
 import json
+import os
+import shlex
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import nullcontext, suppress
 from dataclasses import asdict, replace
 from functools import partial
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 
+import mlflow
+import psutil
 import pytest
 import torch
 import yaml
-from safetensors.torch import load_file, save_file
 
-from gwm.common.errors import GwmError
+from gwm.cli.command_line import read_command_line
+from gwm.commands.segment import segment
+from gwm.commands.train import train
+from gwm.common.errors import DONE, INTERRUPTED, GwmError
 from gwm.common.load_config import load_config
-from gwm.config import EvaluateConfig, SegmentConfig
-from gwm.extras.demo import demo as page
-from gwm.extras.demo import networks, scenes
-from gwm.extras.demo.demo import demo
-from gwm.extras.demo.networks import VALUES, prepare_config, train_config
-from gwm.extras.demo.scenes import render_scene, write_video
-from gwm_model.config import SegmenterConfig
+from gwm.config import SegmentConfig, TrainConfig
+from gwm.extras.demo import demo, networks, sample, scenes
+from gwm.extras.demo.networks import flow_choice, segmenter_choice
+from gwm.formats.dataset import Dataset
+from gwm_model.flow import raft_weights
+from gwm_model.networks import weights
 from tests.helpers import few_workers
 from tests.helpers.paths import PROJECT
+from tests.helpers.tour import answer
 
-FLOW, MODEL = ["videos=a", "output=b"], ["flow=a", "output=b"]
+CONFIGS = PROJECT / "conf"
+
+
+class WeightsServer(BaseHTTPRequestHandler):
+    """Serves `content`, or fails in the way that the path names."""
+
+    content = b""
+    is_over = threading.Event()
+
+    def do_GET(self) -> None:
+        if self.path.startswith("/silent"):
+            self.is_over.wait()
+            return
+        self.send_response(503 if self.path.startswith("/busy") else 200)
+        body = b"<html>Please log in</html>" if self.path.startswith("/portal") else self.content
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        with suppress(ConnectionError):
+            self.wfile.write(body[:1000] if self.path.startswith("/cut") else body)
+
+    def log_message(self, *_: object) -> None:
+        pass
 
 
 @pytest.fixture
-def no_weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """No variable names weights, and none are cached or can be downloaded; the folder of torch's cache."""
-    for name in ("GWM_RAFT_WEIGHTS", "GWM_BACKBONE_WEIGHTS"):
-        monkeypatch.delenv(name, raising=False)
-    monkeypatch.setattr(torch.hub, "get_dir", tmp_path.joinpath("hub").as_posix)
-    monkeypatch.setattr("huggingface_hub.try_to_load_from_cache", lambda *_, **__: None)
-    monkeypatch.setattr(
-        "huggingface_hub.get_hf_file_metadata", Mock(side_effect=ConnectionError("no network"))
-    )
-    return tmp_path / "hub" / "checkpoints"
+def server(test_data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    """The address of a server with RAFT's weights. torch's cache is empty."""
+    monkeypatch.setattr(torch.hub, "get_dir", (tmp_path / "hub").as_posix)
+    monkeypatch.setattr(WeightsServer, "content", (test_data / "weights/raft-sintel-fp16.pth").read_bytes())
+    monkeypatch.setattr(WeightsServer, "is_over", threading.Event())
+    with ThreadingHTTPServer(("127.0.0.1", 0), WeightsServer) as listener:
+        threading.Thread(target=listener.serve_forever, args=[0.02], daemon=True).start()
+        yield f"http://127.0.0.1:{listener.server_port}"
+        WeightsServer.is_over.set()
+        listener.shutdown()
 
 
-def test_without_weights_everything_is_learned_from_scratch(
-    no_weights: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert prepare_config(FLOW).estimate_flow.estimator == "dis"
-    assert train_config(MODEL, are_rendered=True).segmenter.architecture == "unet"
-    said = " ".join(capsys.readouterr().err.split())
-    assert (
-        "The default segmenter needs DINOv2, which cannot be downloaded (no network), so a small U-Net"
-        in said
-    )
-    load_config(SegmentConfig, f"{VALUES}/segment.yaml", ["images=a", "model=b", "output=c"])
-    load_config(EvaluateConfig, f"{VALUES}/evaluate.yaml", ["data=a", "masks=b", "output=c"])
+def publish_at(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Moves the published weights, whose name has the start of their checksum."""
+    checksum = hashlib.sha256(WeightsServer.content).hexdigest()[:8]
+    monkeypatch.setattr(raft_weights, "_published_url", lambda *_: f"{url}/raft-{checksum}.pth")
 
 
-@pytest.mark.parametrize("paper", [False, True])
-def test_without_dinov2_a_users_videos_get_no_weaker_network(
-    no_weights: Path, tmp_path: Path, paper: bool
-) -> None:
-    (tmp_path / "videos").mkdir()
-    with pytest.raises(GwmError, match=r"needs DINOv2, which cannot be downloaded \(no network\)"):
-        demo(str(tmp_path / "demo"), str(tmp_path / "videos"), paper=paper)
+def test_rafts_weights_are_downloaded(server: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    publish_at(server, monkeypatch)
+    assert flow_choice(f"{tmp_path}/flow", are_rendered=True) == networks.FLOW_NETWORKS["raft_large"]
+    (cached,) = (tmp_path / "hub/checkpoints").iterdir()
+    assert cached.read_bytes() == WeightsServer.content
 
 
-@pytest.mark.parametrize(
-    ("file", "name"), [("raft-small.pth", "raft_small"), ("raft-sintel-fp16.pth", "raft_large")]
-)
-def test_weights_of_raft_that_are_there_are_used(
-    no_weights: Path, test_data: Path, monkeypatch: pytest.MonkeyPatch, file: str, name: str
-) -> None:
-    weights = test_data / "weights" / file
-    monkeypatch.setenv("GWM_RAFT_WEIGHTS", str(weights))
-    assert prepare_config(FLOW).estimate_flow.estimator == name
-    monkeypatch.delenv("GWM_RAFT_WEIGHTS")
-    no_weights.mkdir(parents=True)
-    (no_weights / Path(networks.get_model_weights(name)["DEFAULT"].url).name).symlink_to(weights)
-    assert prepare_config(FLOW).estimate_flow.estimator == name
-
-
-def test_the_default_segmenter_is_trained_where_dinov2_can_be_downloaded(
-    no_weights: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("huggingface_hub.get_hf_file_metadata", Mock())
-    monkeypatch.setattr("huggingface_hub.hf_hub_download", download := Mock())
-    monkeypatch.setattr(networks, "published_sam", Mock())
-    assert train_config(MODEL, are_rendered=True).segmenter == replace(
-        SegmenterConfig(), architecture="residual"
-    )
-    assert download.call_args.args[0] == "facebook/dinov2-small"
-
-
-def test_a_copy_of_dinov2_gives_the_default_segmenter_and_other_weights_a_decoder(
-    dinov2_weights: str,
-    no_weights: Path,
+@pytest.mark.parametrize("fault", ["silent", "busy", "cut", "portal"])
+def test_a_failing_download_is_not_tried_again_and_dis_takes_over(
+    fault: str,
+    server: str,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    monkeypatch.setenv("GWM_BACKBONE_WEIGHTS", dinov2_weights)
-    assert train_config(MODEL, are_rendered=True).segmenter.architecture == "residual"
-    assert train_config(MODEL, are_rendered=True).instance_labels == "components"
-    assert train_config(MODEL, are_rendered=False).instance_labels == "auto"
-    other = tmp_path / "other.safetensors"
-    save_file({name: (2 * each).half() for name, each in load_file(dinov2_weights).items()}, other)
-    monkeypatch.setenv("GWM_BACKBONE_WEIGHTS", str(other))
-    assert train_config(MODEL, are_rendered=True).segmenter.architecture == "maskformer"
-    assert "The default segmenter needs the published DINOv2" in capsys.readouterr().err
+    publish_at(f"{server}/{fault}", monkeypatch)
+    monkeypatch.setattr(weights, "IMPATIENT_SILENCE_S", 0.5)
+    monkeypatch.setattr(weights, "RETRY_WAITS_S", (3600,))
+    assert flow_choice(f"{tmp_path}/flow", are_rendered=True).options[:2] == [
+        "estimate_flow.estimator=dis",
+        "decode.short_side_px=240",
+    ]
+    assert "RAFT's weights could not be downloaded" in capsys.readouterr().err
+    assert not [*(tmp_path / "hub/checkpoints").iterdir()]
+    assert flow_choice(f"{tmp_path}/flow", are_rendered=False) == networks.FLOW_NETWORKS["raft_large"]
 
 
-def test_what_cannot_be_used_is_one_sentence(no_weights: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("GWM_RAFT_WEIGHTS", "GWM_BACKBONE_WEIGHTS"):
-        monkeypatch.setenv(name, "/nowhere/weights.pth")
-    with pytest.raises(GwmError, match=r"GWM_RAFT_WEIGHTS.*/nowhere/weights\.pth"):
-        prepare_config(FLOW)
-    with pytest.raises(GwmError, match=r"GWM_BACKBONE_WEIGHTS.*/nowhere/weights\.pth"):
-        train_config(MODEL, are_rendered=True)
+def test_a_begun_flow_keeps_its_network(rendered_flow: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(networks, "downloaded_checkpoint", Mock(side_effect=AssertionError))
+    assert flow_choice(rendered_flow, are_rendered=True) == networks.FLOW_NETWORKS["dis"]
+
+
+def test_a_missing_file_of_weights_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GWM_RAFT_WEIGHTS", "/nowhere/raft.pth")
+    with pytest.raises(GwmError, match=r"GWM_RAFT_WEIGHTS.*/nowhere/raft\.pth"):
+        flow_choice(f"{tmp_path}/flow", are_rendered=True)
+
+
+def test_without_dinov2_a_unet_is_trained(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("GWM_BACKBONE_WEIGHTS", raising=False)
+    monkeypatch.setattr(networks, "published_dinov2", Mock(side_effect=OSError("no network")))
+    assert segmenter_choice(f"{tmp_path}/model", are_rendered=True) == networks.UNET
+
+
+def test_without_dinov2_a_users_videos_get_no_weaker_network(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("GWM_BACKBONE_WEIGHTS", raising=False)
+    monkeypatch.setattr(networks, "published_dinov2", Mock(side_effect=OSError("no network")))
+    with pytest.raises(GwmError, match=r"needs DINOv2, which cannot be downloaded \(no network\)"):
+        segmenter_choice(f"{tmp_path}/model", are_rendered=False)
+
+
+def test_the_output_is_a_local_folder() -> None:
     with pytest.raises(GwmError, match="local folder"):
-        demo("s3://bucket/demo")
+        demo.demo("s3://bucket/demo")
+
+
+@pytest.mark.parametrize("videos", ["my videos; $HOME", "a=b", "-videos"])
+def test_a_printed_command_means_what_ran(
+    videos: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path(videos).mkdir()
+    printed = demo._commands("out", videos, networks.FLOW_NETWORKS["dis"], networks.MASKFORMER)[0]
+    _, name, *words = shlex.split(str(printed))
+    config = read_command_line(name, None, words)
+    assert (config.videos, config.output, config.estimate_flow.estimator) == (videos, "out/1-flow", "dis")
+
+
+@pytest.mark.parametrize(("cores", "workers"), [(1, 1), (2, 2), (64, 2)])
+def test_one_core_gets_one_worker(cores: int, workers: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("joblib.cpu_count", lambda: cores)
+    monkeypatch.setattr(demo, "usable_gpus", lambda: 0)
+    training = demo._commands("out", None, networks.FLOW_NETWORKS["dis"], networks.MASKFORMER)[1]
+    assert f"num_workers={workers}" in training.options
+
+
+def segment_on_few_workers(config: SegmentConfig) -> dict[str, Any]:
+    return segment(replace(config, placement=few_workers.SEGMENT))
 
 
 @pytest.fixture
-def small_demo(no_weights: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, without_ray: None) -> Path:
-    """Two small scenes, a few steps and few workers."""
-    values = tmp_path / "conf"
-    values.mkdir()
-    for path in (PROJECT / VALUES).iterdir():
-        (values / path.name).write_text(path.read_text())
-    (values / "train.yaml").write_text(
-        "segmenter: {architecture: unet, hidden_channels: 8, height_px: 32, width_px: 48}\n"
-        "num_steps: 12\nbatch_size: 4\nlog_every_steps: 4\n"
-    )
-    (values / "train_default.yaml").write_text(
-        "segmenter: {architecture: residual, height_px: 56, width_px: 98}\n"
-        "num_steps: 12\nbatch_size: 4\nlog_every_steps: 4\n"
-    )
-    for name, placement in (("prepare", few_workers.PREPARE), ("segment", few_workers.SEGMENT)):
-        with (values / f"{name}.yaml").open("a") as file:
-            yaml.safe_dump({"placement": asdict(placement)}, file)
-    for module in (page, scenes):
-        monkeypatch.setattr(module, "render_scene", partial(render_scene, height_px=60, width_px=108))
-        monkeypatch.setattr(module, "NUM_SCENES", 2)
-    for module in (page, networks):
-        monkeypatch.setattr(module, "VALUES", str(values))
-    monkeypatch.setattr(scenes, "NUM_FRAMES", 10)
-    return tmp_path
+def small_configs(test_data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One small video, few steps and few workers. Configs in the current folder take the place of gwm's own."""
+    raft = str(test_data / "weights/raft-sintel-fp16.pth")
+    changes = {
+        "demo/prepare.yaml": {
+            "decode": {"short_side_px": 128},
+            "estimate_flow": {"weights": raft, "iterations": 2},
+            "placement": asdict(few_workers.PREPARE),
+        },
+        "demo/train.yaml": {
+            "segmenter": {"height_px": 56, "width_px": 98},
+            "num_steps": 20,
+            "batch_size": 2,
+        },
+    }
+    monkeypatch.chdir(tmp_path)
+    for name, values in changes.items():
+        Path("conf", name).parent.mkdir(parents=True, exist_ok=True)
+        Path("conf", name).write_text(yaml.safe_dump({"extends": str(CONFIGS / name), **values}))
+    monkeypatch.setitem(demo.JOBS, "segment", (segment_on_few_workers, SegmentConfig))
+    monkeypatch.setenv("GWM_RAFT_WEIGHTS", raft)
+    monkeypatch.setattr(scenes, "render_scene", partial(scenes.render_scene, height_px=60, width_px=108))
+    monkeypatch.setattr(scenes, "NUM_SCENES", 1)
+    monkeypatch.setattr(scenes, "NUM_FRAMES", 4)
 
 
-@pytest.mark.smoke
-def test_demo_ends_in_a_report_and_a_rerun_does_nothing_again(
-    small_demo: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.usefixtures("small_configs", "ray_local", "dinov2_weights")
+def test_the_chain_runs_on_ray_with_two_workers_and_merging(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("joblib.cpu_count", lambda **_: 2)
+    done = answer("demo")
+    assert done.code == DONE, done.err
+    summary = done.summary
+    assert summary["engines"] == {"prepare": "Ray Data", "train": "Ray Train", "segment": "Ray Data"}
+    assert (summary["optical_flow"], summary["num_workers"]) == ("raft_large", 2)
+    assert (summary["merging"]["method"], summary["merging"]["regions"]) == (
+        "cut between objects and scenery",
+        4,
+    )
+    assert (summary["frames"], summary["units"]["quarantined"]) == (4, 0)
+    assert Dataset.read("gwm-demo/3-masks", kind="masks").record.text("refine.method") == "photo_decoder"
+    assert [line.split()[2] for line in done.err.splitlines() if line.startswith("$ gwm")] == [
+        *summary["engines"]
+    ]
+    assert os.environ["MLFLOW_TRACKING_URI"] == "none"
+
+    assert summary["next"].endswith(summary["mlflow"])
+    client = mlflow.MlflowClient(shlex.split(summary["mlflow"])[-1])
+    runs = client.search_runs([client.get_experiment_by_name("gwm").experiment_id])
+    by_command = {run.data.tags["gwm.command"]: run for run in runs}
+    assert [run.info.status for run in runs] == ["FINISHED"] * 3
+    assert {name: run.data.tags["gwm.engine"] for name, run in by_command.items()} == summary["engines"]
+    assert by_command["train"].data.params["num_workers"] == "2"
+    assert by_command["segment"].data.tags["gwm.merging.method"] == "cut between objects and scenery"
+
+    report = Path("gwm-demo/report.html").read_text()
+    shown = {title: report.count(f"<small>{title}</small>") for title in ("flow", "regions", "merged mask")}
+    assert shown == {"flow": 3, "regions": 3 + 3, "merged mask": 3 + 3}  # frames with flow, and new images
+    assert all(
+        words in report for words in ("Training loss", f"{100 * summary['j_mean']:.1f}", "2 DDP workers")
+    )
+
+    again = answer("demo", "--paper").summary
+    assert (again["units"]["done"], again["j_mean"]) == (0, summary["j_mean"])
+
+
+@pytest.fixture
+def own_videos(
+    small_configs: None, without_ray: None, dinov2_weights: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    output = small_demo / "demo"
-    summary = demo(str(output))
-    assert 0 <= summary["j_mean"] <= 1
-    assert set(summary["sequences"]) == {"scene-0", "scene-1"}
-    assert summary["units"]["quarantined"] == 0
-    report = (output / "report.html").read_text()
-    assert report.count("<figure") == 20  # every frame of two scenes
-    assert report.count('src="data:image/jpeg') == 20 * 5 - 2  # no flow from the last frame of a scene
-    assert all(words in report for words in ("a U-Net from scratch", "scene-1", "J recall", "Training loss"))
-    assert json.loads((output / "summary.json").read_text()) == summary
+    """Two folders with a video of the same name, and a demo that takes seconds for them, in this process."""
+    small = load_config(TrainConfig, "conf/demo/train.yaml", ["flow=a", "output=b"])
 
-    videos = {path: path.stat().st_mtime_ns for path in (output / "videos").iterdir()}
-    monkeypatch.setattr(
-        networks, "published_dinov2", Mock()
-    )  # the network is back: it goes on with its U-Net
-    again = demo(str(output))
-    assert {path: path.stat().st_mtime_ns for path in videos} == videos
-    assert again["j_mean"] == summary["j_mean"]
-    assert again["units"]["skipped"] == 2 + 1 + 2
+    def train_briefly(config: TrainConfig) -> dict[str, Any]:
+        return train(replace(small, flow=config.flow, output=config.output))
 
-    write_video(small_demo / "other.mp4", render_scene(9, num_frames=3).frames)
-    with pytest.raises(GwmError, match=r"trained on other videos.*another --output"):
-        demo(str(output), videos=str(small_demo / "other.mp4"))
+    monkeypatch.setitem(demo.JOBS, "train", (train_briefly, TrainConfig))
+    monkeypatch.setattr(demo, "MAX_FRAMES", 6)
+    monkeypatch.setitem(sys.modules, "gwm.engine.ray_start", Mock(own_ray=nullcontext))
+    monkeypatch.setattr(demo, "_own_environment", nullcontext)
+    monkeypatch.setattr(demo, "TRAINING_WORKERS", 1)
+    monkeypatch.setattr(demo, "flow_choice", lambda *_, **__: networks.FLOW_NETWORKS["dis"])
+    monkeypatch.setattr(sample, "NUM_SAMPLED", 5)
+    for seed, folder in enumerate(("first", "second")):
+        Path(folder).mkdir()
+        scenes.write_video(Path(folder, "a & b.mp4"), scenes.render_scene(seed, num_frames=30).frames)
+
+
+@pytest.mark.usefixtures("own_videos")
+def test_own_videos_are_sampled_and_other_videos_are_refused() -> None:
+    demo.demo("out", "first")
+    assert sum(entry.num_rows for entry in Dataset.read("out/3-masks", kind="masks").entries()) == 5
+    report = Path("out/report.html").read_text()
+    assert report.count("<small>flow</small>") == report.count("<small>merged mask</small>") == 4
+    assert "a &amp; b.mp4, frame" in report
+
+    files = {path: path.stat().st_mtime_ns for path in Path("out").rglob("*")}
+    for others in ("second", None):
+        with pytest.raises(GwmError, match=r"trained on other videos.*another --output"):
+            demo.demo("out", others)
+    assert {path: path.stat().st_mtime_ns for path in Path("out").rglob("*")} == files
+
+    Path("first").rename("moved")
+    assert demo.demo("out", "moved")["units"]["done"] == 0
 
 
 @pytest.mark.slow
-def test_demo_with_the_default_segmenter(
-    dinov2_weights: str, small_demo: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.timeout(1800)
+@pytest.mark.usefixtures("dinov2_weights")
+def test_ctrl_c_leaves_no_ray_and_a_rerun_without_raft_finds_the_fish(
+    server: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("GWM_BACKBONE_WEIGHTS", dinov2_weights)
-    output = small_demo / "demo"
-    summary = demo(str(output))
-    assert summary["units"]["quarantined"] == 0
-    recording = summary["recording"]
-    assert recording["events"] == recording["true_events"] == 3
-    assert recording["event_error_s"] < 1
-    assert recording["hota"] > 0.6
-    assert (
-        json.loads((output / "model/segmenter.json").read_text())["segmenter"]["architecture"] == "residual"
-    )
-    report = (output / "report.html").read_text()
-    assert report.count("<figure") == 20
-    assert "the default one, a residual head" in report
-    assert "Training started from the built-in model" in report
-    assert 'href="recording/found/report.html"' in report
-    assert summary["new_scenes"]["trained"] > summary["new_scenes"]["builtin"]
-    assert report.count("<small>built-in model</small>") == report.count("<small>trained model</small>") == 6
-    assert not {path.stem for path in (output / "new-scenes/images").iterdir()} & summary["sequences"].keys()
+    """The whole demo, on one core, in a shell that names a cluster which is not there."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("GWM_RAFT_WEIGHTS", f"{server}/busy/raft.pth")
+    monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:9")
+    command = [sys.executable, "-m", "gwm", "demo"]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, start_new_session=True) as first:
+        next(line for line in first.stderr if '"stage": "training"' in line)
+        children = psutil.Process(first.pid).children(recursive=True)
+        assert "raylet" in [child.name() for child in children]
+        os.killpg(first.pid, signal.SIGINT)
+        first.communicate()
+    assert first.returncode == INTERRUPTED
+    _, alive = psutil.wait_procs(children, timeout=30)
+    assert [child.cmdline() for child in alive if child.status() != psutil.STATUS_ZOMBIE] == []
 
-
-@pytest.mark.slow
-def test_demo_on_own_videos_has_no_score(small_demo: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(networks, "available_architecture", lambda **_: "unet")
-    (small_demo / "own").mkdir()
-    write_video(small_demo / "own" / "holiday & co.mp4", render_scene(9, num_frames=6).frames)
-    assert "j_mean" not in demo(str(small_demo / "demo"), videos=str(small_demo / "own"))
-    report = (small_demo / "demo" / "report.html").read_text()
-    assert "holiday &amp; co.mp4, frame 1" in report
-    assert "J by sequence" not in report
+    summary = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
+    assert (summary["optical_flow"], summary["num_workers"], summary["units"]["skipped"]) == ("dis", 1, 8)
+    assert summary["j_mean"] > 0.65
+    assert "the flow is that of DIS" in Path("gwm-demo/report.html").read_text()

@@ -14,7 +14,7 @@ from gwm.formats import ownership
 from gwm.formats.model import FALLBACK_MARK, Model, fresh_segmenter
 from gwm.io import storage
 from gwm_model.extras.cameras.fallback_model import fit_head, num_steps
-from gwm_model.networks.residual_head import ResidualHead
+from gwm_model.networks.residual_maskformer import ResidualMaskFormer
 
 
 def train_fallback_model(
@@ -29,6 +29,6 @@ def train_fallback_model(
         segmenter = fresh_segmenter(plan.job.config.segmenter).eval()
     cameras = [load(storage.read_bytes(url)) for url in example_files]
     with Progress("fallback model", unit="steps", total=num_steps(len(cameras))) as progress:
-        fit_head(cast("ResidualHead", segmenter.head), cameras, progress.advance)
+        fit_head(cast("ResidualMaskFormer", segmenter.head), cameras, progress.advance)
     ownership.write_file(plan.job.output.url, FALLBACK_MARK, b"gwm adapt learns a better model.\n")
     return Learned(model=Model.of(segmenter, "", ""))

@@ -183,9 +183,10 @@ FOLDERS = [
         Row("segment @camera @cameras model=@model fast_path=true precision=float32 chunk_images=128 "
             "write_files=false", 0, tier="slow"),
         Row(f"train @sampled-flow @model {DEFAULT}", 0, tier="slow"),
-        Row(f"train @sampled-flow @killed-model {DEFAULT}", 1, tier="slow"),
+        Row(f"train @sampled-flow @killed-model {DEFAULT}", tier="slow", advice="initial_model=@killed-model"),
         Row(f"train @sampled-flow @paper {SMALL_PAPER}", 0, tier="slow"),
-        Row(f"train @sampled-flow @killed-paper {SMALL_PAPER}", 1, tier="slow"),
+        Row(f"train @sampled-flow @killed-paper {SMALL_PAPER}", tier="slow",
+            advice="initial_model=@killed-paper"),
         Row("distill @discs @detector examples=@boxes.json use_teacher=false num_steps=2 batch_size=2 max_frames=2", 0),
     ]),
 ]

@@ -1,4 +1,4 @@
-"""Renders the inputs of `gwm demo --paper`: videos, images of scenes that training does not see, and true masks."""
+"""Renders the inputs of `gwm demo`: videos, images of scenes that training does not see, and true masks."""
 
 from gwm.extras.demo import scenes
 from gwm.formats import ownership
