@@ -109,7 +109,9 @@ class ReducedMaskFormerHead(nn.Module):
     @staticmethod
     def logits(queries: Float[Tensor, "B K C"], pixels: Float[Tensor, "B C h w"]) -> Float[Tensor, "B K h w"]:
         """Returns mask logits, as products of the masks' embeddings with those of the pixels."""
-        return torch.einsum("bkc,bchw->bkhw", queries, pixels) / math.sqrt(EMBEDDING_CHANNELS)
+        return torch.einsum("bkc,bchw->bkhw", queries.to(pixels.dtype), pixels) / math.sqrt(
+            EMBEDDING_CHANNELS
+        )
 
 
 def _subpixel_convolution(inputs: int, outputs: int) -> nn.Sequential:
