@@ -6,6 +6,7 @@ from collections.abc import Generator, Iterator, Mapping, Sequence, Set
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import islice
 from types import MappingProxyType
 from typing import TypeVar
@@ -99,9 +100,8 @@ class BatchLoader:
         """The cache for each size of masks. Only that of the usual shape is shared between ranks."""
         self.backbone_pass = BackbonePass(segmenter, config, self.shapes)
         self.label_store = LabelStore(config.output if stores_labels else None)
-        self.pseudo_labels = Once[Size, PseudoLabels](
-            lambda mask_size: PseudoLabels(self.reader, mask_size, self.device, self.label_store), MAX_SHAPES
-        )
+        of_size = partial(PseudoLabels, self.reader, device=self.device, store=self.label_store)
+        self.pseudo_labels = Once[Size, PseudoLabels](of_size, MAX_SHAPES)
         """Returns what computes the pseudo-labels of frames whose masks have a given size."""
         self._cues: dict[int, Cues] = {}
         """The labeller's input cues of frames that were prefetched for a GPU, by frame id."""
