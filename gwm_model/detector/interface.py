@@ -57,7 +57,7 @@ class NetworkOutput:
     regions: Float[Tensor, "K h w"]
     """Region probabilities on the network's grid."""
     features: Float[Tensor, "C i j"] | None
-    """The feature map by which patches are compared; None unless features were asked for."""
+    """The feature map by which patches are compared, or on request the deepest; None unless features were asked for."""
     probability: Float[Tensor, "g l"]
     """The foreground probability: on a finer grid after crop refinement, at the input size after the mask refiner."""
     maps: tuple[Tensor, ...] = ()

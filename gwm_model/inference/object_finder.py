@@ -114,7 +114,7 @@ class ObjectFinder(RegionPredictor):
         """Runs the network's first pass, on whole images; the outputs stay on the device."""
         still = decision is None
         runs_instance_head = still and self.with_instances and self.finds_instances
-        needs_maps = features == "all" or self.has_object_score or runs_instance_head
+        needs_maps = features in ("deepest", "all") or self.has_object_score or runs_instance_head
 
         def predict_batch(batch: Tensor, indices: list[int]) -> list[NetworkOutput]:
             regions, compared, *maps = self._forward_or_reuse(batch, decision, with_maps=needs_maps)
@@ -337,6 +337,11 @@ class ObjectFinder(RegionPredictor):
         """Whether the segmenter has a linear probe of the objects in its training videos."""
         return self.segmenter.object_probe is not None
 
+    @property
+    def has_backbone(self) -> bool:
+        """Whether the segmenter has a backbone, as all but the U-Net do."""
+        return self.segmenter.backbone is not None
+
 
 def load_object_finder(name: Path | str, device: torch.device | str = "cpu") -> ObjectFinder:
     """Loads an object finder with the default config of `gwm segment`. Raises ValueError if there is no segmenter.
@@ -380,10 +385,11 @@ def _split_batch(
 ) -> list[NetworkOutput]:
     """Returns one output for each image of a batch, with only the feature maps that `features` asks for."""
     kept_maps = maps if features == "all" else []
+    kept_features = maps[-1].float() if features == "deepest" else compared
     return [
         NetworkOutput(
             regions=regions[index],
-            features=None if features == "none" else compared[index],
+            features=None if features == "none" else kept_features[index],
             probability=probabilities[index],
             maps=tuple(feature_map[index] for feature_map in kept_maps),
         )

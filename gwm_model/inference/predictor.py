@@ -28,8 +28,8 @@ from gwm_model.stills import Downscaler
 
 Resized = UInt8[np.ndarray, "3 h w"]
 """An image at the network's input size."""
-Features = Literal["none", "compared", "all"]
-"""The feature maps that an output keeps: none, the one by which patches are compared, or all."""
+Features = Literal["none", "compared", "deepest", "all"]
+"""The feature maps that an output keeps: none, the one by which patches are compared, the deepest, or all."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -120,6 +120,11 @@ class Predictor(ABC):
     @property
     def has_object_score(self) -> bool:
         """Whether its outputs have an `object_score`."""
+        return False
+
+    @property
+    def has_backbone(self) -> bool:
+        """Whether it is a `VideoPredictor` whose deepest features are those of an image network such as DINOv2."""
         return False
 
     def merges_regions(self, *, still: bool) -> bool:  # noqa: ARG002
