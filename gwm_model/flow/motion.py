@@ -43,7 +43,7 @@ class Basis(NamedTuple):
     phi: Float[Tensor, "M P"]
     products: Float[Tensor, "P N"]
     """The N = M (M + 1) / 2 distinct products of two terms at every pixel."""
-    unpack: Int64[Tensor, "MM"]
+    unpack: Int64[Tensor, " MM"]
     """For each entry of the flattened symmetric matrix phi phi^T (MM = M * M), its index in `products`."""
 
 

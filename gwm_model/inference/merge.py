@@ -339,8 +339,8 @@ def _video_indices(video_ids: Int64[Tensor, " B"] | None) -> Int64[Tensor, " B"]
 
 
 def _video_means(
-    values: Float[Tensor, "B *rest"], videos: Int64[Tensor, " B"] | None
-) -> Float[Tensor, "V *rest"]:
+    values: Float[Tensor, " B *rest"], videos: Int64[Tensor, " B"] | None
+) -> Float[Tensor, " V *rest"]:
     """Averages values over the images of each video, by a matrix product so that the summation order is fixed."""
     if videos is None:
         return values
@@ -350,8 +350,8 @@ def _video_means(
 
 
 def _per_image(
-    values: Int64[Tensor, "V *rest"], videos: Int64[Tensor, " B"] | None
-) -> Int64[Tensor, "B *rest"]:
+    values: Int64[Tensor, " V *rest"], videos: Int64[Tensor, " B"] | None
+) -> Int64[Tensor, " B *rest"]:
     """Copies each video's value, such as which regions are foreground, to all images of that video."""
     return values if videos is None else values[videos]
 
