@@ -591,6 +591,9 @@ class SegmentConfig:
     """Options of write_objects. Changing them reruns tracking, without recomputing the masks."""
     write_alpha: bool = False
     """Also write soft edges for cut-outs, as of hair and fur (column alpha_png)."""
+    write_embeddings: bool = False
+    """Also write the mean DINO feature of each image and of its mask (columns image_embedding, mask_embedding), by
+    which copies of an image and other images of an object can be found."""
     write_files: bool | None = None
     """Also write a PNG mask for each image, and an overlay video for each video. By default, this is done in local
     folders, with reduced videos and for at most two hours of them, but not in buckets."""
@@ -652,6 +655,7 @@ class SegmentConfig:
         asked = {
             "write_segments=true": self.write_segments,
             "write_alpha=true": self.write_alpha,
+            "write_embeddings=true": self.write_embeddings,
             "min_object_score": self.min_object_score is not None,
             "refine.use_flow=true": self.refine.use_flow,
             f"refine.method={self.refine.method}": self.refine.method in ("crf", "sam2"),

@@ -181,7 +181,7 @@ NEEDS: Mapping[str, Table] = {
         **_of_inference(FULL_MODEL),
         "device examples min_object_score chunk_images keep_columns part prune retry_quarantined report": [],
         "max_failed_share": [],
-        "write_segments write_objects write_alpha write_files cutouts decode.roi decode.ignore": [],
+        "write_segments write_objects write_alpha write_embeddings write_files cutouts decode.roi decode.ignore": [],
         "decode.stride decode.fps decode.frame_rate decode.start_s decode.end_s": [VIDEOS],
         "decode.tar_field": [TARS],
         "decode.url_column": [LISTS],

@@ -109,6 +109,8 @@ def plan_segment(config: SegmentConfig, inputs: JobInputs | None = None) -> Segm
     check_files_of_inputs(job, inputs)
     learning = None if model else learning_plan(config, inputs, needs_flow="direct" not in contents)
     initial_model = learning.job.model if learning else model
+    if config.write_embeddings and existing is None and initial_model is not None:
+        _check_model_has_backbone(config, initial_model)
     check_finder(config, merges=lambda: initial_model is not None and initial_model.needs_anchors)
     return SegmentPlan(
         config=config,
@@ -158,6 +160,15 @@ def _check_model_has_scores(config: SegmentConfig, model: Model | None, *, has_h
     if config.min_confidence != MIN_CONFIDENCE and not has_head:
         raise GwmError(
             f"min_confidence needs a model with an instance head: {advice}, or leave the option out."
+        )
+
+
+def _check_model_has_backbone(config: SegmentConfig, model: Model) -> None:
+    """Raises GwmError if the model computes no features from which embeddings could be pooled."""
+    if not model.predictor.has_backbone:
+        raise GwmError(
+            f"write_embeddings=true needs a model with DINO features, and model={config.model} has none: use "
+            "model=builtin or a model that gwm train has trained with the default architecture."
         )
 
 

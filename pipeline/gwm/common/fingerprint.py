@@ -67,6 +67,7 @@ NEUTRAL: Mapping[str, Scalar] = {
     "examples": None,
     "min_object_score": None,
     "write_alpha": False,
+    "write_embeddings": False,
     "min_confidence": 0.3,
     "tiles": 1,
     "instance_steps": None,

@@ -9,6 +9,7 @@ import numpy.typing as npt
 from pycocotools import mask as coco
 
 from gwm_model.detector.objects import Box
+from gwm_model.images import resize_map
 
 LONGEST_RUN_CHARACTERS = 7
 CHARACTER_LIMITS = 16 * 32 ** np.arange(LONGEST_RUN_CHARACTERS)
@@ -118,6 +119,18 @@ def decode_in_box(rle: bytes, size_px: Sequence[int]) -> tuple[npt.NDArray[np.bo
     values = np.append(np.arange(len(ends) - 1) % 2 == 1, False)
     columns = values.repeat(np.diff(ends, prepend=box.left * height_px)).reshape(-1, height_px)
     return columns.T[box.top : box.bottom].copy(), box
+
+
+def cell_coverage(rle: bytes, size_px: Sequence[int], grid: Sequence[int]) -> npt.NDArray[np.float32]:
+    """Returns the share that a mask covers of each cell in a grid over its image, without decoding its pixels."""
+    height_px, width_px = size_px
+    num_rows = grid[0]
+    runs = np.append(0, run_lengths(rle))
+    foreground_runs = runs * (np.arange(len(runs)) % 2 == 0)
+    row_edges = np.linspace(0, height_px, num_rows + 1)[:, None] + height_px * np.arange(width_px)
+    foreground_before = np.interp(row_edges, runs.cumsum(), foreground_runs.cumsum())
+    by_pixel_column = np.diff(foreground_before, axis=0) * (num_rows / height_px)
+    return resize_map(by_pixel_column, grid)
 
 
 def _stored_numbers(rle: bytes) -> npt.NDArray[np.int64]:

@@ -14,6 +14,7 @@ from gwm.formats.camera_networks import CameraNetwork
 from gwm.formats.flow_reader import VideoFlow
 from gwm.formats.masks import MaskRow
 from gwm.inputs.kinds import Source
+from gwm.masks.embeddings import Embeddings
 from gwm.media.ffmpeg.clock import Clock
 from gwm.media.ffmpeg.index import Look
 from gwm.media.frames import FrameList
@@ -137,6 +138,8 @@ class Regions:
     """Each image's `object_score`; empty if the model computes none."""
     raw_objects: Sequence["RawObjects | None"] = ()
     """Each image's separate objects, still to be decoded; None where no detector ran."""
+    features: Sequence[npt.NDArray[np.float16]] = ()
+    """Each image's deepest feature map [C, i, j], with `write_embeddings`; else none."""
     is_refined: bool = False
     """Whether the foreground probabilities follow the images' edges already."""
     detections: Sequence["DetectorOutput"] = ()
@@ -181,6 +184,8 @@ class MaskedChunk(ChunkWithData):
     masks: list[MaskRow]
     files: dict[str, bytes] = field(default_factory=dict)
     """Other files of the chunk, by URL. They are written before the shard."""
+    embeddings: Sequence[Embeddings] = ()
+    """With `write_embeddings`, the vectors of each of the `masks`."""
 
 
 DrawOverlay = Callable[[VideoChunk, LoadedImages, Sequence[MaskRow]], dict[str, bytes]]

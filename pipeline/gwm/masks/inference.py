@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import groupby
 from typing import Any, cast
 
@@ -32,6 +33,7 @@ from gwm.masks.chunks import (
     rows_of,
     watched_regions,
 )
+from gwm.masks.embeddings import embeddings_of
 from gwm.masks.flagged import AT_OBJECT_LIMIT, UNFAMILIAR
 from gwm.masks.sparse_maps import SparseMap
 from gwm.media.images import Mask
@@ -43,7 +45,8 @@ from gwm_model.detector.interface import DetectorOutput, ModelOutput, NetworkOut
 from gwm_model.detector.objects import MAX_OBJECTS
 from gwm_model.images import Downscaled, Image, as_pixels, resize_map
 from gwm_model.inference.postprocess import postprocess, region_labels
-from gwm_model.inference.predictor import Predictor, VideoPredictor
+from gwm_model.inference.predictor import Features, Predictor, VideoPredictor
+from gwm_model.inference.transfer import to_cpu
 from gwm_model.inference.video_decision import VideoDecision
 from gwm_model.postprocessing.matting import soft_edges
 
@@ -169,14 +172,20 @@ class ChunkPredictor:
         """Runs a model on a chunk's readable images: as still images, or shot by shot in its video mode."""
         images = loaded.decoded or loaded.pictures
         watched = watched_regions(chunk, loaded, self._roi)
+        features: Features = "deepest" if self._config.write_embeddings else "none"
         if not isinstance(chunk, VideoChunk) or chunk.as_stills:
-            return predict_stills(predictor, images, watched)
+            return predict_stills(predictor, images, watched, features)
         predictor = cast("VideoPredictor", predictor)  # any other gets frames as still images
         outputs: list[NetworkOutput] = []
         for shot, decision in self._shot_decisions(predictor, chunk, loaded):
             flow = loaded.flow.pick(shot) if loaded.flow else None
             outputs += predictor.predict(
-                images[shot], loaded.frames[shot], decision=decision, flow=flow, within=watched[shot]
+                images[shot],
+                loaded.frames[shot],
+                decision=decision,
+                flow=flow,
+                features=features,
+                within=watched[shot],
             )
         return outputs
 
@@ -207,20 +216,24 @@ def _has_direct_network(chunk: Chunk) -> bool:
 
 
 def predict_stills(
-    predictor: Predictor, images: Sequence[Downscaled], watched: Sequence[Mask | None]
+    predictor: Predictor, images: Sequence[Downscaled], watched: Sequence[Mask | None], features: Features
 ) -> list[ModelOutput]:
     """Runs a model on a chunk's still images. With tiles, only some of them are decompressed at a time."""
     group_size = TILES_AT_ONCE // predictor.tiles**2 if predictor.tiles > 1 else max(1, len(images))
+    predict = predictor.predict
+    if features != "none":
+        predict = partial(cast("VideoPredictor", predictor).predict, features=features)
     outputs: list[ModelOutput] = []
     for start in range(0, len(images), group_size):
         group = slice(start, start + group_size)
-        outputs += predictor.predict([*map(as_pixels, images[group])], within=watched[group])
+        outputs += predict([*map(as_pixels, images[group])], within=watched[group])
     return outputs
 
 
 def as_regions(outputs: Sequence[ModelOutput], *, with_masks: bool = False) -> Regions:
     """Converts network outputs to NumPy arrays, which can be sent to a worker on another machine."""
     foregrounds = [output for output in outputs if isinstance(output, NetworkOutput)]
+    features = to_cpu([output.features.half() for output in foregrounds if output.features is not None])
     return Regions(
         masks=[output.regions.numpy() for output in foregrounds] if with_masks else [],
         object_probability=[output.probability.numpy() for output in foregrounds],
@@ -228,6 +241,7 @@ def as_regions(outputs: Sequence[ModelOutput], *, with_masks: bool = False) -> R
             float(output.object_score) for output in foregrounds if output.object_score is not None
         ],
         raw_objects=[output.raw_objects for output in foregrounds],
+        features=[feature_map.numpy() for feature_map in features],
         is_refined=all(output.is_refined for output in foregrounds),
         detections=[output for output in outputs if isinstance(output, DetectorOutput)],
     )
@@ -280,7 +294,8 @@ def postprocess_chunk(
     if chunk.is_video:  # it is tracked once all its masks exist
         columns = map(without_ids, columns)
     rows = rows_of(chunk, loaded, columns)
-    return MaskedChunk(chunk, rows, _flag_files(predicted, rows, config.output))
+    embeddings = embeddings_of(rows, predicted.regions.features) if config.write_embeddings else []
+    return MaskedChunk(chunk, rows, _flag_files(predicted, rows, config.output), embeddings)
 
 
 def _flag_files(predicted: PredictedChunk, rows: Sequence[MaskRow], output_url: str) -> dict[str, bytes]:

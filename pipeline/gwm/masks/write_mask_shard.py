@@ -17,6 +17,7 @@ from gwm.inputs.columns import misfit
 from gwm.inputs.kinds import Source
 from gwm.inputs.web import SKIPPED_FOR_NOAI
 from gwm.masks.chunks import Chunk, MaskedChunk, VideoChunk
+from gwm.masks.embeddings import with_embedding_columns
 from gwm.masks.image_files import FileWriter, write_image_files
 from gwm.resume.units import Outcome
 
@@ -40,6 +41,8 @@ class WriteMaskShard(LastStage[MaskedChunk]):
             write_image_files(self._writers, zip(masks, chunk.files.urls, strict=True), self.num_threads)
         inputs = chunk.inputs or [Source(url="", name=name, kind="image") for name in chunk.names]
         table = self._table(chunk, masks, inputs)
+        if self._config.write_embeddings:
+            table = with_embedding_columns(table, unit.embeddings, self.output)
         for url, content in unit.files.items():
             ownership.write_bytes(url, content, ownership.proven)
         entry = self.output.write_shard(chunk.unit, table)
