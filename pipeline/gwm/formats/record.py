@@ -8,7 +8,7 @@ from typing import Any, Literal, TypeVar
 
 from gwm.common.console import without_secrets
 from gwm.common.errors import GwmError, parsing
-from gwm.common.fingerprint import Scalar, digest
+from gwm.common.fingerprint import NEUTRAL, Scalar, digest
 from gwm.config import DecodeLimits
 from gwm.formats import ownership
 from gwm.formats.migrate import FORMAT_VERSION, migrated
@@ -240,10 +240,12 @@ def _differences(found: dict[str, Scalar], expected: dict[str, Scalar]) -> list[
     """Describes how the recorded options differ from the expected ones, with inputs and models first."""
     differences = []
     for key in sorted(found.keys() | expected.keys(), key=lambda key: (key not in IN_WORDS, key)):
-        before, now = (
-            value if isinstance(value := values.get(key), str) else json.dumps(value)
-            for values in (found, expected)
-        )
-        if before != now and COUNTS_BY.get(key) not in expected:
+        if _spelled(found.get(key)) != _spelled(expected.get(key)) and COUNTS_BY.get(key) not in expected:
+            before, now = (_spelled(values.get(key, NEUTRAL.get(key))) for values in (found, expected))
             differences.append(IN_WORDS.get(key, f"with {key}={{0}}, not {{1}}").format(before, now))
     return differences
+
+
+def _spelled(value: Scalar) -> str:
+    """Returns an option's value as a command line has it."""
+    return value if isinstance(value, str) else json.dumps(value)
