@@ -9,7 +9,7 @@ import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from http.client import HTTPException
+from http.client import HTTPException, InvalidURL
 from pathlib import Path
 from pickle import UnpicklingError
 from queue import Empty, SimpleQueue
@@ -71,6 +71,8 @@ def download(url: str, path: Path, hash_prefix: str | None = None) -> Path:
                 if _is_impatient.get():
                     _check_answers(url)
                 torch.hub.download_url_to_file(url, str(path), hash_prefix, progress=sys.stderr.isatty())
+        except InvalidURL:  # its message would quote a part of a password
+            raise OSError("the address must have a valid port, and no space, user or password") from None
         except (OSError, HTTPException, RuntimeError) as error:  # the last for a wrong hash
             if not _may_pass(error) or (wait_s := next(waits_s, None)) is None:
                 raise error if isinstance(error, OSError) else OSError(str(error)) from None

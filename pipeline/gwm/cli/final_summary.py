@@ -12,7 +12,7 @@ from typing import Any
 import yaml
 
 from gwm.cli.places import beside
-from gwm.common.console import counted, duration, print_result, printable, say, without_secrets
+from gwm.common.console import counted, duration, print_result, printable, public_values, say, without_secrets
 from gwm.extras.evaluate.layouts import IMAGES
 from gwm.formats.dataset import Dataset
 from gwm.formats.validation import what_to_expect
@@ -31,7 +31,7 @@ def show_result(summary: Summary, source: str, output: str, seconds: float) -> N
         say(f"gwm: {' '.join(_failed(summary, output))}")
     if not sys.stdout.isatty():
         print_result(
-            without_secrets(json.dumps({**summary, "next": next_step(summary, source, output)})) + "\n"
+            json.dumps(public_values({**summary, "next": next_step(summary, source, output)})) + "\n"
         )
         return
     for line in result_lines(summary, source, output, seconds):
@@ -48,8 +48,8 @@ def is_partial(summary: Summary) -> bool:
 
 def show_plan(plan: Summary) -> None:
     """Prints the plan of a dry run."""
-    text = yaml.safe_dump({**plan}, sort_keys=False) if sys.stdout.isatty() else json.dumps(plan) + "\n"
-    print_result(without_secrets(text))
+    shown = public_values(plan)
+    print_result(yaml.safe_dump(shown, sort_keys=False) if sys.stdout.isatty() else json.dumps(shown) + "\n")
 
 
 def result_lines(summary: Summary, source: str, output: str, seconds: float) -> tuple[str, str, str]:

@@ -12,12 +12,12 @@ import re
 import sys
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import cache
 from threading import Event, Thread
 from types import TracebackType
-from typing import TYPE_CHECKING, ClassVar, TextIO, cast
+from typing import TYPE_CHECKING, Any, ClassVar, TextIO, cast
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -32,19 +32,15 @@ def printable(text: str) -> str:
     )
 
 
-_CHARACTER = r"""(?>\\["\\]|(?!://|"[]}]*[,:] ).)"""
-"""Matches any character up to the end of the line, the next URL, or the end of a string in a line of JSON."""
-_LOGIN = re.compile(
-    rf"""(?<=://)[^/\s:["]*:
-    (?!\s|\d{{1,5}}(?:[/?#]|[^\w\s@]*(?:\s|$)))  # neither a port nor a colon in a sentence
-    (?:{_CHARACTER}*?@(?=localhost\b|\[[\da-f]*:|[\w-]++[.:]\w)|{_CHARACTER}*@)""",
-    re.VERBOSE,
-)
+_NAME = r"""(?<=://)(?<!refused://)[^/\s:["]*:(?!\s|\d{1,5}(?:[/?#]|[^\w\s@]*(?:\s|$)))"""
+"""Matches a URL's `user:`, behind which stands neither a port nor the rest of a sentence."""
+_HOST = r"(?![\w.-]*://)(?:localhost\b|\[[\da-f]*:|[\w-]++[.:]\w)"
+"""Matches the start of what clearly is a host."""
+_LOGIN = re.compile(rf"{_NAME}(?:.*?@(?={_HOST})|.*@)|({_NAME}.*)")
 """Matches `user:password@`. A password may have any character, and a path may have an @ too. So the password ends at
-the first @ before what clearly is a host, or else at the last one."""
-_DATABASE_LOGIN = re.compile(
-    rf"\b((?:postgres|mysql|mariadb|mssql|oracle)[\w+]{{0,20}}://)[^/\s:]*:{_CHARACTER}*@(?=[\w[/])"
-)
+the first @ before a host, or else at the line's last. Without any, the group skips the line, to search it only once."""
+_DATABASE = r"\b(?:postgres|mysql|mariadb|mssql|oracle)[\w+]{0,20}://"
+_DATABASE_LOGIN = re.compile(rf"({_DATABASE})[^/\s:]*:.*@(?=[\w[/])|({_DATABASE}[^/\s:]*:.*)")
 """Matches the login of a database's URL, whose path has no @, even if it could be read as a host and a port."""
 _USER = re.compile(r"(?<=://)[^/\s\"'<>]*@")
 _QUERY = re.compile(
@@ -59,7 +55,7 @@ def without_logins(text: str) -> str:
     """Returns a URL, or a text with URLs, without `user:password@`, whatever characters the password has."""
     if "@" not in text:
         return text
-    return _USER.sub("", _LOGIN.sub("", _DATABASE_LOGIN.sub(r"\1", text)))
+    return _USER.sub("", _LOGIN.sub(r"\1", _DATABASE_LOGIN.sub(r"\1\2", text)))
 
 
 def without_secrets(text: str) -> str:
@@ -68,6 +64,15 @@ def without_secrets(text: str) -> str:
     A question mark that starts no query, as in a glob, is kept.
     """
     return _QUERY.sub(r"\1", without_logins(text))
+
+
+def public_values(content: Any) -> Any:
+    """Returns nested values with each text `without_secrets`. Once they are JSON or YAML, a URL has no clear end."""
+    if isinstance(content, Mapping):
+        return {public_values(key): public_values(value) for key, value in content.items()}
+    if isinstance(content, list | tuple):
+        return [*map(public_values, content)]
+    return without_secrets(content) if isinstance(content, str) else content
 
 
 PUBLIC_ONLY, ANYWHERE, REFUSED = "!public@", "!anywhere@", "refused://"
@@ -333,7 +338,7 @@ class Progress:
             "total": self._total,
         }
         line |= {"seconds": round(seconds, 1)}
-        PROGRESS_LOGGER.info(without_secrets(json.dumps(line | self._pace() | self._fields)))
+        PROGRESS_LOGGER.info(json.dumps(public_values(line | self._pace() | self._fields)))
         self._last_line = Progress._any_line = time.monotonic()
         self._printed = self._done
 

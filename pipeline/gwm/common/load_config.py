@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import yaml
 
 from gwm.common.config_files import NULLS, read_config_files
-from gwm.common.console import printable, without_secrets
+from gwm.common.console import printable, public_values
 from gwm.common.errors import GwmError
 from gwm.common.list_syntax import join_list, split_list
 from gwm_model.config import STATE
@@ -49,19 +49,17 @@ def load_config(cls: type[T], path: str | None, words: Sequence[str], options: O
 
 def config_yaml(cls: type[Any], path: str | None, words: Sequence[str]) -> str:
     """Returns the merged config as YAML for display: without secrets, and with `???` for missing values."""
-    return without_secrets(as_yaml(_checked(cls, merged_values(cls, path, words)), allow_unicode=True))
+    values = _options_of(_checked(cls, merged_values(cls, path, words)))
+    return str(yaml.safe_dump(public_values(values), sort_keys=False, allow_unicode=True, width=math.inf))
 
 
-def as_yaml(config: Any, *, allow_unicode: bool = False, without: Collection[str] = ()) -> str:
-    """Returns a config as YAML that `load_config` can read, `without` the options of some dotted names.
-
-    No line is folded, which could split a password.
-    """
+def as_yaml(config: Any, *, without: Collection[str] = ()) -> str:
+    """Returns a config as YAML that `load_config` can read, `without` the options of some dotted names."""
     values = _options_of(config)
     for name in without:
         section, _, option = name.rpartition(".")
         del (values[section] if section else values)[option]
-    return str(yaml.safe_dump(values, sort_keys=False, allow_unicode=allow_unicode, width=math.inf))
+    return str(yaml.safe_dump(values, sort_keys=False, width=math.inf))
 
 
 def option_names(section: Any) -> list[str]:

@@ -29,7 +29,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from gwm.common.console import Progress, say_once, without_secrets
+from gwm.common.console import Progress, public_values, say_once, without_secrets
 from gwm.common.errors import GwmError
 from gwm.common.fingerprint import Scalar
 from gwm.formats import manifest, ownership
@@ -386,7 +386,7 @@ class Dataset:
         record |= {"reason": reason, "traceback": traceback}
         record |= {"inputs": base64.b64encode(entry.keys).decode(), "video_units": entry.video_units}
         record |= {"checksums": manifest.encode_checksums(entry.versions)} if entry.versions else {}
-        text = without_secrets(json.dumps(record, indent=1, sort_keys=True)) + "\n"
+        text = json.dumps(public_values(record), indent=1, sort_keys=True) + "\n"
         ownership.write_bytes(self.quarantine_url(entry.unit), text.encode(), ownership.proven)
 
     def shards(self) -> Iterator[str]:

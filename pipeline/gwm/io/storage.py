@@ -26,7 +26,7 @@ import fsspec
 from fsspec.core import split_protocol
 from fsspec.spec import AbstractBufferedFile
 
-from gwm.common.console import REFUSED, split_mark, without_secrets
+from gwm.common.console import REFUSED, public_values, split_mark, without_secrets
 from gwm.common.errors import BadUrlError, GwmError
 from gwm.io import listing
 from gwm.io.listing import TEMPORARY_PREFIX, File, Files, is_listed
@@ -351,7 +351,7 @@ def write_json(url: str, content: Any) -> None:
 
 def encode_json(content: Any) -> bytes:
     """Returns indented JSON, without the secrets that URLs may hold."""
-    return (without_secrets(json.dumps(content, indent=1)) + "\n").encode()
+    return (json.dumps(public_values(content), indent=1) + "\n").encode()
 
 
 @contextlib.contextmanager

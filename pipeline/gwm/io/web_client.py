@@ -62,7 +62,10 @@ def is_public(address: str) -> bool:
 def whole_url(url: str) -> URL:
     """Parses a URL, encoding only characters that no request may hold: any other change would break its signature."""
     origin, rest = re.fullmatch(r"([^/]*/*[^/?#]*)(.*)", url, re.DOTALL).groups()  # type: ignore[union-attr]
-    origin = str(URL(origin)).rstrip("/")
+    try:
+        origin = str(URL(origin)).rstrip("/")
+    except ValueError:  # its message may quote a part of a password
+        raise aiohttp.InvalidURL(without_secrets(url)) from None
     rest = quote(re.sub(r"%(?![0-9a-fA-F]{2})", "%25", rest), PRINTABLE, errors="surrogateescape")
     return URL(
         urljoin(origin, f".{rest}") if re.match(r"/([^?]*/)?\.\.?/", rest) else origin + rest, encoded=True

@@ -1,21 +1,24 @@
 """Secrets are used and not shown, neither by errors nor by --print-config; the tour searches what commands leave."""
 
 import json
-import re
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import assume, given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from gwm.cli.main import main
 from gwm.common.console import without_secrets
+from gwm.common.errors import GwmError
 from gwm.common.load_config import config_yaml, load_config
 from gwm.config import PrepareConfig
 from gwm.engine.resolve import resolve
 from gwm.inputs.columns import plain
+from gwm.io.storage import encode_json, read_bytes
+from gwm_model.networks.weights import download
+from tests.helpers.properties import SEEDED
 from tests.helpers.web_server import web_server
 
 URL = "https://user:secret@127.0.0.1:9/net.pth?token=secret&x=1"
@@ -88,7 +91,11 @@ def test_a_run_goes_on_with_another_token_in_a_url(tmp_path: Path) -> None:
         ("hf://datasets/me/set@v2/a:b@c.jpg", "hf://datasets/me/set@v2/a:b@c.jpg"),
         ("s3://bucket: ask me@example.org", "s3://bucket: ask me@example.org"),
         ("mysql://db:3306/x denies 'me'@'host'", "mysql://db:3306/x denies 'me'@'host'"),
-        ('{"a": "x://b:c", "d": "e@f.png"}', '{"a": "x://b:c", "d": "e@f.png"}'),
+        ("https://me:a://b@mlflow.example/x failed", "https://mlflow.example/x failed"),
+        ("https://me://a@b.c://d@mlflow.example/x", "https://mlflow.example/x"),
+        ('s3://key:a", b@bucket/a', "s3://bucket/a"),
+        ("refused://https://cdn.example/logo@2x.png", "refused://https://cdn.example/logo@2x.png"),
+        ("refused://https://me:secret@cdn.example/a.png", "refused://https://cdn.example/a.png"),
         ('["see \\"https://h/x?t\\" there"]', '["see \\"https://h/x there"]'),
         ("'postgresql://db/x?password=a'b' failed", "'postgresql://db/x' failed"),
     ],
@@ -97,16 +104,38 @@ def test_what_counts_as_a_secret(text: str, shown: str) -> None:
     assert without_secrets(text) == shown
 
 
-@settings(derandomize=True, deadline=None, database=None)
-@given(st.text("/@:?#'\"<>[]%&=\\ .1aä", min_size=1))
+@SEEDED
+@given(st.lists(st.sampled_from([*"/@:?#'\"<>[]%&=\\ .1aä", "://", '", ', '": ']), min_size=1).map("".join))
 def test_a_password_is_hidden_whatever_characters_it_has(password: str) -> None:
-    assume("://" not in f":{password}" and not re.search(r'"]*: ', password))
     url, shown = f"postgresql+psycopg2://me:{password}@db:5432/runs", "postgresql+psycopg2://db:5432/runs"
     assert without_secrets(f"MLflow at {url} cannot be used") == f"MLflow at {shown} cannot be used"
-    assert json.loads(without_secrets(json.dumps({"uri": url, "by": "a@b.c"}))) == {
-        "uri": shown,
-        "by": "a@b.c",
-    }
+    assert json.loads(encode_json({"uri": [url], "by": "a@b.c"})) == {"uri": [shown], "by": "a@b.c"}
+    words = ["videos=in", "output=out", f"tracking.uri={url}"]
+    assert f"uri: {shown}\n" in config_yaml(PrepareConfig, None, words)
+
+
+def test_a_stored_value_that_looks_like_the_start_of_a_login_takes_no_other_with_it() -> None:
+    content = {"a": "x://b:c", "d": "e@f.png"}
+    assert json.loads(encode_json(content)) == content
+
+
+def test_a_text_of_many_addresses_is_searched_once() -> None:
+    text = "me@example.org " + "mysql://a:b x://a:b " * 100_000  # a search from each would take an hour
+    assert without_secrets(text) == text
+
+
+@pytest.mark.parametrize("password", ["hid/den", "hid/://den", 'hid", d/en'])
+def test_an_address_that_its_password_makes_invalid_is_refused_without_it(
+    password: str, tmp_path: Path
+) -> None:
+    with web_server(b"") as server:
+        url = server.url.replace("://", f"://me:{password}@") + "/net.pth"
+        with pytest.raises(OSError, match="must have a valid port") as refusal:
+            download(url, tmp_path / "net.pth")
+        assert "hid" not in str(refusal.value)
+        with pytest.raises(GwmError, match=f"^{server.url}/net.pth is not a valid address"):
+            read_bytes(url)
+    assert not server.asked
 
 
 def test_a_shown_configuration_holds_no_part_of_a_long_password() -> None:
