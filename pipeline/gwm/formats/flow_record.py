@@ -122,12 +122,15 @@ def flow_array(flow: npt.NDArray[np.int16]) -> pa.ListArray:
 
 
 def flow_parquet_options(gaps: Sequence[int]) -> dict[str, Any]:
-    """Return the Parquet options of a flow shard: split bytes, then zstd; row groups of one row."""
+    """Return the Parquet options of a flow shard: differences of neighbours, then zstd; row groups of one row.
+
+    BYTE_STREAM_SPLIT is a little smaller, but DuckDB before 2.0 and Spark before 4.3 cannot read integers in it.
+    """
     return {
         "compression": "zstd",
-        "compression_level": 3,
+        "compression_level": 5,
         "row_group_size": 1,
         "use_dictionary": ["video"],
-        "column_encoding": {f"{flow_column(gap)}.list.element": "BYTE_STREAM_SPLIT" for gap in gaps},
+        "column_encoding": {f"{flow_column(gap)}.list.element": "DELTA_BINARY_PACKED" for gap in gaps},
         "write_statistics": ["video", "frame_index", "pts_s"],
     }

@@ -1,3 +1,5 @@
+import json
+
 import duckdb
 import numpy as np
 import polars as pl
@@ -13,9 +15,10 @@ from gwm.flow.decode_clip import DecodeClip
 from gwm.flow.estimate_flow import load_estimator
 from gwm.flow.write_flow_shard import WriteFlowShard
 from gwm.formats.dataset import Dataset, unit_id
-from gwm.formats.flow_record import FLOW_TYPE, stored_integers
+from gwm.formats.flow_record import FLOW_TYPE, encode_flow, flow_array, flow_parquet_options, stored_integers
 from gwm.resume.units import Unit
 from gwm_model.images import decode_image
+from tests.helpers.other_tools import environment, run_program
 
 COLUMNS = [
     ("video", pa.string()),
@@ -81,14 +84,14 @@ def test_a_row_is_read_alone(make_video, stages):
     assert stored_integers(single, 1).shape == (1, 2, 48, 64)
 
 
-def test_flow_bytes_are_split_and_compressed(make_video, stages):
+def test_flow_is_compressed_in_an_encoding_that_old_readers_know(make_video, stages):
     make_video(num_frames=9)
     config = stages.config()
     (outcome,) = stages.run(config)
     file = pq.ParquetFile(Dataset(url=config.output).shard_url(outcome.entry.unit))
     names = [file.metadata.row_group(0).column(i).path_in_schema for i in range(file.metadata.num_columns)]
     column = file.metadata.row_group(0).column(names.index("flow_m1.list.element"))
-    assert "BYTE_STREAM_SPLIT" in column.encodings
+    assert {*column.encodings} == {"RLE", "DELTA_BINARY_PACKED"}
     assert column.compression == "ZSTD"
 
 
@@ -116,6 +119,16 @@ def test_pyarrow_duckdb_and_polars_read_videos_of_different_sizes_together(make_
         flow = np.reshape(row["flow_p1"], (2, *size))
         if row["has_flow_p1"]:  # the texture moves by 2 px to the left and 1 px up
             assert np.abs(np.median(flow, (1, 2)) / 64 - (-2, -1)).max() < 0.2
+
+
+@pytest.mark.slow
+def test_duckdb_1_reads_flow_of_the_whole_range(tmp_path):
+    flow = encode_flow(np.random.default_rng(0).uniform(-600, 600, (3, 2, 48, 64)).astype(np.float32))
+    table = pa.table({"video": ["a.mp4"] * 3, "flow_p1": flow_array(flow)})
+    pq.write_table(table, tmp_path / "flow.parquet", **flow_parquet_options([1]))
+    program = "import duckdb; print([row[1] for row in duckdb.read_parquet('flow.parquet').fetchall()])"
+    printed = run_program(environment(["duckdb==1.2.0"], is_isolated=True), program, tmp_path)
+    assert json.loads(printed) == flow.reshape(3, -1).tolist()
 
 
 def test_metadata_says_how_the_shard_was_made(make_video, stages):
