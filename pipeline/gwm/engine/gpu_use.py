@@ -6,6 +6,7 @@ Each worker samples its own device in a thread. The driver sums the samples up f
 import os
 import re
 import socket
+import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -24,9 +25,10 @@ class Sample(NamedTuple):
 
     gpu: str
     """The machine's name and the GPU's ID there, as the name of an MLflow metric may have them."""
-    utilisation: float
-    """The share of the last moment in which a kernel ran."""
-    memory_bytes: int
+    utilisation: float | None
+    """The share of the last moment in which a kernel ran; None for a MIG instance, which does not tell."""
+    memory_bytes: int | None
+    """None for a GPU that shares the machine's memory."""
 
 
 def sample_until(is_over: Event, gpu_id: str, report: Callable[[Sample], object]) -> None:
@@ -35,15 +37,36 @@ def sample_until(is_over: Event, gpu_id: str, report: Callable[[Sample], object]
         import pynvml
 
         pynvml.nvmlInit()
-        if gpu_id.isdecimal():
-            device = pynvml.nvmlDeviceGetHandleByIndex(int(gpu_id))
-        else:
-            device = pynvml.nvmlDeviceGetHandleByUUID(gpu_id)
+        while (uuid := _uuid_of(gpu_id)) is None:
+            if is_over.wait(SECONDS_BETWEEN_SAMPLES):
+                return
+        device = pynvml.nvmlDeviceGetHandleByUUID(uuid)
         name = re.sub(r"[^\w.-]", "_", f"{socket.gethostname()}-{gpu_id}")
         while not is_over.is_set():
-            percent = pynvml.nvmlDeviceGetUtilizationRates(device).gpu
-            report(Sample(name, percent / 100, int(pynvml.nvmlDeviceGetMemoryInfo(device).used)))
+            utilisation = memory_bytes = None
+            with suppress(pynvml.NVMLError):
+                utilisation = pynvml.nvmlDeviceGetUtilizationRates(device).gpu / 100
+            with suppress(pynvml.NVMLError):
+                memory_bytes = int(pynvml.nvmlDeviceGetMemoryInfo(device).used)
+            report(Sample(name, utilisation, memory_bytes))
             is_over.wait(SECONDS_BETWEEN_SAMPLES)
+
+
+def _uuid_of(gpu_id: str) -> str | None:
+    """Returns the UUID of a GPU in CUDA_VISIBLE_DEVICES, or None until torch has started CUDA, and so can tell it.
+
+    NVML may number unlike GPUs in another order than CUDA does.
+    """
+    if not gpu_id.isdecimal():
+        return gpu_id
+    cuda: Any = getattr(
+        sys.modules.get("torch"), "cuda", None
+    )  # two threads must not import at the same time
+    if cuda is None or not cuda.is_initialized():
+        return None
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES", "").replace(" ", "")
+    ordinal = visible.split(",").index(gpu_id) if visible else int(gpu_id)
+    return f"GPU-{cuda.get_device_properties(ordinal).uuid}"
 
 
 @cache
@@ -61,9 +84,26 @@ def report_from_worker() -> None:
 
 @dataclass(slots=True)
 class _Sums:
-    num_samples: int = 0
+    """The sums of one GPU's samples."""
+
+    num_utilisations: int = 0
     utilisation: float = 0.0
-    peak_memory_bytes: int = 0
+    peak_memory_bytes: int | None = None
+
+    def add(self, sample: Sample) -> None:
+        if sample.utilisation is not None:
+            self.num_utilisations += 1
+            self.utilisation += sample.utilisation
+        if sample.memory_bytes is not None:
+            self.peak_memory_bytes = max(self.peak_memory_bytes or 0, sample.memory_bytes)
+
+    def figures(self) -> dict[str, float]:
+        figures: dict[str, float] = {}
+        if self.num_utilisations:
+            figures["utilisation"] = round(self.utilisation / self.num_utilisations, 3)
+        if self.peak_memory_bytes is not None:
+            figures["peak_memory_bytes"] = self.peak_memory_bytes
+        return figures
 
 
 class GpuUse:
@@ -79,23 +119,14 @@ class GpuUse:
         """Counts some samples."""
         with self._lock:
             for sample in samples:
-                sums = self._sums.setdefault(sample.gpu, _Sums())
-                sums.num_samples += 1
-                sums.utilisation += sample.utilisation
-                sums.peak_memory_bytes = max(sums.peak_memory_bytes, sample.memory_bytes)
+                self._sums.setdefault(sample.gpu, _Sums()).add(sample)
 
     def figures(self) -> dict[str, dict[str, float]]:
-        """Returns each GPU's mean `utilisation`, from 0 to 1, and its `peak_memory_bytes`."""
+        """Returns each GPU's mean `utilisation`, from 0 to 1, and its `peak_memory_bytes`, as far as it tells them."""
         if self._is_on_ray:
             self.add(_samples_of_workers())
         with self._lock:
-            return {
-                gpu: {
-                    "utilisation": round(sums.utilisation / sums.num_samples, 3),
-                    "peak_memory_bytes": sums.peak_memory_bytes,
-                }
-                for gpu, sums in sorted(self._sums.items())
-            }
+            return {gpu: sums.figures() for gpu, sums in sorted(self._sums.items())}
 
     def summary(self) -> dict[str, Any]:
         """Returns the entry `gpus` of a summary, if any GPU was measured."""

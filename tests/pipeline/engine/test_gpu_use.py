@@ -8,9 +8,11 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 from threading import Event
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import torch
 
 from gwm.common.placement import StagePlacement
 from gwm.engine import gpu_use
@@ -22,7 +24,9 @@ NVML = """
 from types import SimpleNamespace
 readings = []
 def nvmlInit(): pass
-def nvmlDeviceGetHandleByIndex(index): return index
+class NVMLError(Exception): pass
+def unsupported(index): raise NVMLError
+def nvmlDeviceGetHandleByUUID(uuid): return ["GPU-a", "GPU-b", "GPU-c", "MIG-d"].index(uuid)
 def nvmlDeviceGetUtilizationRates(index): return SimpleNamespace(gpu=40 + 10 * index)
 def nvmlDeviceGetMemoryInfo(index):
     readings.append(index)
@@ -44,6 +48,12 @@ def wait_for_readings() -> None:
         time.sleep(0.01)
 
 
+def pretend_cuda(patch: pytest.MonkeyPatch, uuids: str) -> None:
+    """Lets torch report visible GPUs with these UUIDs of one letter."""
+    patch.setattr(torch.cuda, "get_device_properties", lambda ordinal: SimpleNamespace(uuid=uuids[ordinal]))
+    patch.setattr(torch.cuda, "is_initialized", lambda: True)
+
+
 class FlowOnLogicalGpu(EstimateFlow):
     @classmethod
     def name(cls) -> str:
@@ -53,7 +63,9 @@ class FlowOnLogicalGpu(EstimateFlow):
         super().load("cpu", num_threads)
 
     def work(self, unit: Clip) -> Iterator[Clip]:
-        wait_for_readings()
+        with pytest.MonkeyPatch.context() as patch:
+            pretend_cuda(patch, "a")
+            wait_for_readings()
         return super().work(unit)
 
 
@@ -78,14 +90,31 @@ def nvml(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 @pytest.mark.usefixtures("nvml")
 def test_a_job_in_one_process_measures_its_visible_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "2,3")
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "1,0")
+    pretend_cuda(monkeypatch, "ca")  # NVML has them in another order
     monkeypatch.setattr(gpu_use, "SECONDS_BETWEEN_SAMPLES", 0.001)
     monkeypatch.setattr(gpu_use.socket, "gethostname", lambda: "node")
     use, logged = gpu_use.GpuUse(), dict[str, float]()
     with use.watching(lambda metrics, _step: logged.update(metrics), on_ray=False):
         wait_for_readings()
-    assert use.summary() == {"gpus": {"node-2": {"utilisation": 0.6, "peak_memory_bytes": 3000}}}
-    assert logged == {"gpu_utilisation/node-2": 0.6, "gpu_peak_memory_bytes/node-2": 3000}
+    assert use.summary() == {"gpus": {"node-1": {"utilisation": 0.6, "peak_memory_bytes": 3000}}}
+    assert logged == {"gpu_utilisation/node-1": 0.6, "gpu_peak_memory_bytes/node-1": 3000}
+
+
+@pytest.mark.parametrize(
+    ("reading", "figures"),
+    [("UtilizationRates", {"peak_memory_bytes": 1000}), ("MemoryInfo", {"utilisation": 0.7})],
+)
+def test_a_gpu_that_lacks_one_figure_gives_the_other(reading: str, figures: Any, nvml: Path) -> None:
+    (nvml / "pynvml.py").write_text(f"{NVML}nvmlDeviceGet{reading} = unsupported")
+    use, is_over = gpu_use.GpuUse(), Event()
+
+    def report(sample: gpu_use.Sample) -> None:
+        use.add([sample])
+        is_over.set()
+
+    gpu_use.sample_until(is_over, "MIG-d", report)
+    assert [*use.figures().values()] == [figures]
 
 
 @pytest.mark.parametrize("fault", ["raise ImportError", "def nvmlInit(): raise RuntimeError('no driver')"])
