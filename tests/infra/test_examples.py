@@ -10,6 +10,7 @@ from typing import Any
 import cv2
 import mlflow
 import numpy as np
+import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 import torch
@@ -17,6 +18,7 @@ import yaml
 
 import gwm
 from gwm.extras.demo import scenes
+from gwm.masks.embeddings import EMBEDDING_TYPE
 from gwm.media.pictures import encode_jpeg
 from tests.helpers.paths import PROJECT
 
@@ -24,10 +26,37 @@ EXAMPLES = PROJECT / "infra/examples"
 
 
 @pytest.mark.parametrize(
-    ("name", "limit"), [("whole_chain.py", 80), ("own_network.py", 80), ("own_flow.py", 25)]
+    ("name", "limit"),
+    [("whole_chain.py", 80), ("own_network.py", 80), ("own_flow.py", 25), ("similar_images.py", 80)],
 )
 def test_an_example_stays_short(name: str, limit: int) -> None:
     assert len((EXAMPLES / name).read_text().splitlines()) < limit
+
+
+@pytest.mark.variant
+def test_copies_are_removed_and_objects_are_found(tmp_path: Path) -> None:
+    angles = {"small.jpg": 0.2, "large.jpg": 0.0, "near-small.jpg": 0.6, "other.jpg": 1.5}
+    vectors = [[round(127 * np.cos(angle)), round(127 * np.sin(angle))] for angle in angles.values()]
+    columns = {
+        "source": [*angles, "broken.jpg"],
+        "frame_index": pa.nulls(5, pa.int32()),
+        "width_px": [200, 400, 100, 100, None],
+        "image_embedding": pa.array([*vectors, None], EMBEDDING_TYPE),
+        "mask_embedding": pa.array([[127, 0], None, [0, 127], [127, 20], None], EMBEDDING_TYPE),
+    }
+    (tmp_path / "shards").mkdir()
+    pq.write_table(pa.table(columns), tmp_path / "shards/all.parquet")
+    example = runpy.run_path(str(EXAMPLES / "similar_images.py"))
+
+    assert [*example["deduplicate"](tmp_path, tmp_path / "kept.parquet")] == [("small.jpg", "large.jpg")]
+    kept = pq.read_table(tmp_path / "kept.parquet")["source"].to_pylist()
+    assert kept == ["large.jpg", "near-small.jpg", "other.jpg"]  # likeness to a copy makes no copy
+    assert next(example["search"](tmp_path, tmp_path)) == (
+        "small.jpg",
+        "small.jpg",
+        "other.jpg",
+        "near-small.jpg",
+    )
 
 
 @pytest.mark.slow
