@@ -82,7 +82,7 @@ class MetadataFiles:
 
 
 def _file_in(folder: str) -> File | None:
-    if folder.partition("://")[0] in storage.S3:  # one request, where each name would take two
+    if storage.lists_by_prefix(folder):  # one request, where each name would take two
         files = storage.list_details(folder, is_deep=False, begins_with="metadata.")
         return _preferred(folder, {file.url: file for file in files})
     urls = (url for name in METADATA_NAMES if storage.exists(url := storage.join(folder, name)))

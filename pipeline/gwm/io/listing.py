@@ -216,7 +216,7 @@ Details = Mapping[str, Any]
 
 
 def by_folder(folder: str, list_one: Callable[[str], Iterable[Details]], *, is_deep: bool) -> Iterator[File]:
-    """Yields a bucket's files folder by folder, because the GCS and Azure clients cannot stream a recursive listing."""
+    """Yields a bucket's files folder by folder, for GCS, Azure and S3 Express, which stream no sorted, deep listing."""
 
     def children(path: str) -> list[Details]:
         inside = (each for each in list_one(path) if each["name"].rstrip("/").startswith(f"{path}/"))

@@ -36,7 +36,10 @@ _is_own_listing = ContextVar("is_own_listing", default=False)
 
 
 class PatientS3(s3fs.S3FileSystem):  # type: ignore[misc]
-    """The s3:// file system with gwm's retries. Each process has one instance, which its threads share."""
+    """The s3:// file system with gwm's retries. Each process has one instance, which its threads share.
+
+    Its own requests pass on `req_kw`, which names the payer of a requester-pays bucket: s3fs before 2026.9 does not.
+    """
 
     retries = 1  # tries of s3fs itself
 
@@ -56,7 +59,7 @@ class PatientS3(s3fs.S3FileSystem):  # type: ignore[misc]
 
         async def listed() -> Any:
             _is_own_listing.set(True)  # for this call's task alone
-            return await self._call_s3("list_objects_v2", **arguments)
+            return await self._call_s3("list_objects_v2", **arguments, **self.req_kw)
 
         return sync(self.loop, listed)
 
@@ -100,7 +103,11 @@ class PatientS3(s3fs.S3FileSystem):  # type: ignore[misc]
         return False
 
     async def _first_key(self, bucket: str, prefix: str) -> str | None:
-        page = await self._call_s3("list_objects_v2", Bucket=bucket, Prefix=prefix, MaxKeys=1)
+        arguments = {"Bucket": bucket, "Prefix": prefix, "MaxKeys": 1, **self.req_kw}
+        page = await self._call_s3("list_objects_v2", **arguments)
+        while page.get("IsTruncated") and not page.get("Contents"):
+            token = page["NextContinuationToken"]
+            page = await self._call_s3("list_objects_v2", **arguments, ContinuationToken=token)
         return next((str(entry["Key"]) for entry in page.get("Contents", ())), None)
 
 

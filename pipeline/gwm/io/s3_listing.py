@@ -60,7 +60,10 @@ class S3Listing:
     def versions(self, keys: Sequence[str]) -> dict[str, str]:
         """Returns the ETags of those of some sorted keys that exist, by listing their common prefix, or longer ones."""
         prefix = _common_start(*keys)
-        response = self._request(Bucket=self._bucket, Prefix=prefix)
+        # A page may be empty though more follow.
+        response = next(
+            each for each in self._responses(prefix) if _keys_in(each) or not each.get("IsTruncated")
+        )
         if len(keys) == 1 or not response.get("IsTruncated"):
             listed = _keys_in(response)
             version_of = dict(zip(listed.urls, listed.versions, strict=True))
@@ -122,9 +125,7 @@ class S3Listing:
             responses = self._responses(prefix, after=alike + LAST_CHARACTER)
 
     def _can_skip(self, prefix: str, keys: Sequence[str]) -> bool:
-        """Whether the server can begin a listing behind any key, as tried on one of these. Directory buckets cannot."""
-        if self._bucket.endswith("--x-s3"):
-            return False
+        """Whether the server can begin a listing behind any key, as tried on one of these."""
         response = self._request(Bucket=self._bucket, Prefix=prefix, StartAfter=keys[-2], MaxKeys=1)
         return _keys_in(response).urls == [keys[-1]]
 

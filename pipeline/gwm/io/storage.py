@@ -40,6 +40,8 @@ EMPTY_FOR_S = 5.0
 """How long a file that is being created on a disk without hard links may stay empty."""
 DELETED_AT_ONCE = 16
 S3, GCS, AZURE = ("s3", "s3a"), ("gs", "gcs"), ("az", "abfs", "abfss")
+DIRECTORY_BUCKET = "--x-s3"
+"""How the name of a bucket of S3 Express ends. Such a bucket lists only whole folders, and in no order."""
 WEB, WEB_PATIENCE_S = ("http", "https"), 10.0
 """The web protocols, and how long a web server may be unresponsive: briefly, as lists often name dead servers."""
 
@@ -109,6 +111,12 @@ def _retried(url: str, operation: Callable[[], T]) -> T:
 def is_local(url: str) -> bool:
     """Whether a URL is a path of this machine."""
     return (split_protocol(url)[0] or "file") in ("file", "local")
+
+
+def lists_by_prefix(url: str) -> bool:
+    """Whether a URL is in an S3 bucket that lists the keys with any prefix, in sorted order."""
+    protocol, path = split_protocol(url)
+    return protocol in S3 and not path.partition("/")[0].endswith(DIRECTORY_BUCKET)
 
 
 def absolute(url: str) -> str:
@@ -211,7 +219,7 @@ def list_details(url: str, *, is_deep: bool = True, begins_with: str = "") -> It
     folder do not begin with `begins_with` may be left out.
     """
     protocol = split_protocol(url)[0]
-    if protocol in S3:
+    if lists_by_prefix(url):
         yield from chain.from_iterable(list_pages(url, is_deep=is_deep, begins_with=begins_with))
         return
     filesystem, path = open_filesystem(url)
@@ -219,7 +227,7 @@ def list_details(url: str, *, is_deep: bool = True, begins_with: str = "") -> It
     with explained(url):
         if is_local(url):
             found = listing.on_disk(Path(path), is_deep=is_deep)
-        elif protocol in (*GCS, *AZURE):
+        elif protocol in (*S3, *GCS, *AZURE):
             found = listing.by_folder(path, partial(_list_one, url, filesystem), is_deep=is_deep)
         else:
             _forget_listings(filesystem)
@@ -232,7 +240,7 @@ def list_details(url: str, *, is_deep: bool = True, begins_with: str = "") -> It
 def list_pages(url: str, *, is_deep: bool = True, begins_with: str = "") -> Iterator[Files]:
     """Yields the files of `list_details` in pages, which may be empty. On S3, that is far quicker."""
     protocol = split_protocol(url)[0]
-    if protocol not in S3:
+    if not lists_by_prefix(url):
         yield from listing.in_pages(list_details(url, is_deep=is_deep))
         return
     bucket, _, folder = open_filesystem(url)[1].partition("/")
@@ -265,15 +273,13 @@ def existing_by_listing(urls: Iterable[str]) -> set[str]:
     urls = [*urls]
     if not urls or is_local(urls[0]):
         return {url for url in urls if os.path.lexists(absolute(url))}
-    if (
-        split_protocol(urls[0])[0] not in S3 or "--x-s3/" in urls[0]
-    ):  # a directory bucket lists whole folders only
-        return existing(urls)
-    return {*versions_on_s3(urls)}
+    return {*versions_on_s3(urls)} if lists_by_prefix(urls[0]) else existing(urls)
 
 
 def versions_on_s3(urls: Sequence[str]) -> dict[str, str]:
     """Returns the versions of those of some files in one bucket that exist. Neighbouring names share a request."""
+    if not lists_by_prefix(urls[0]):
+        return {file.url: file.version for file in listing.in_order(details, existing(urls))}
     by_key = {"/".join(url.split("/")[3:]): url for url in urls}
     with explained(urls[0]):
         return {

@@ -129,6 +129,42 @@ def test_s3_gives_odd_names_and_the_md5_of_each_object(s3: Any) -> None:
     assert storage.details(f"{s3.url}/in/2024-1").version == listed[f"{s3.url}/in/2024-1"]
 
 
+def test_an_empty_page_does_not_make_a_file_missing() -> None:
+    pages = [{"IsTruncated": True, "NextContinuationToken": "1"}, {"Contents": [{"Key": "a", "Size": 1}]}]
+    listing = S3Listing("b", lambda **named: pages[int(named.get("ContinuationToken", 0))])
+    assert [*listing.versions(["a"])] == ["a"]
+
+
+def test_a_directory_bucket_is_listed_by_whole_folders_and_sorted(
+    s3: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    urls = [f"{s3.url}/in/{name}" for name in ("a-1", "a/1", "a/2", "b")]
+    for url in urls:
+        storage.write_bytes(url, b"1")
+    call = PatientS3._call_s3
+
+    async def as_directory_bucket(filesystem: PatientS3, method: str, *given: Any, **named: Any) -> Any:
+        assert named.get("Prefix", "")[-1:] in ("", "/")
+        assert "StartAfter" not in named
+        return await call(filesystem, method, *given, **named)
+
+    ls = storage._list_one
+    monkeypatch.setattr(storage, "_list_one", lambda *given: ls(*given)[::-1])
+    monkeypatch.setattr(PatientS3, "_call_s3", as_directory_bucket)
+    monkeypatch.setattr(storage, "DIRECTORY_BUCKET", s3.name)
+    assert [url for page in storage.list_pages(f"{s3.url}/in", begins_with="a") for url in page.urls] == urls
+    assert not [*storage.list_details(f"{s3.url}/new", is_deep=False, begins_with="progress")]
+    assert storage.versions_on_s3([urls[0], f"{s3.url}/in/c"]) == {urls[0]: hashlib.md5(b"1").hexdigest()}
+
+
+def test_a_listing_names_the_payer_whatever_s3fs_adds(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def echo(_filesystem: PatientS3, _method: str, **named: Any) -> Any:
+        return named
+
+    monkeypatch.setattr(PatientS3, "_call_s3", echo)
+    assert PatientS3(requester_pays=True).list_page(Bucket="b")["RequestPayer"] == "requester"
+
+
 class Cloud(MemoryFileSystem):  # type: ignore[misc]
     """Behaves like the clients of GCS and Azure, whose `find` reads everything first, and may ignore the depth."""
 
