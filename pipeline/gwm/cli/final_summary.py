@@ -15,6 +15,7 @@ from gwm.cli.places import beside
 from gwm.common.console import counted, duration, print_result, printable, public_values, say, without_secrets
 from gwm.extras.evaluate.layouts import IMAGES
 from gwm.formats.dataset import Dataset
+from gwm.formats.gain import gain_in_words
 from gwm.formats.validation import what_to_expect
 from gwm.io import storage
 from gwm.report.page import NAME
@@ -29,6 +30,8 @@ def show_result(summary: Summary, source: str, output: str, seconds: float) -> N
     is_on_screen = sys.stdout.isatty() and sys.stderr.isatty()
     if (is_partial(summary) or "failed_inputs" in summary) and not is_on_screen:
         say(f"gwm: {' '.join(_failed(summary, output))}")
+    if summary.get("warning") and not is_on_screen:
+        say(f"gwm: warning: {summary['warning']}")
     if not sys.stdout.isatty():
         print_result(
             json.dumps(public_values({**summary, "next": next_step(summary, source, output)})) + "\n"
@@ -191,6 +194,8 @@ def _failed(summary: Summary, output: str) -> list[str]:
         )
     if summary["command"] == "export" and summary.get("errors") and not summary.get("outdated"):
         sentences.append("The column error of the mask shards says why.")
+    if first := summary.get("first_failure"):
+        sentences.append(f"The first is {first['source']}: {first['reason'].rstrip('.')}.")
     if unwritten := summary.get("unwritten_files"):
         sentences.append(f"{counted(unwritten, 'file')} could not be written, as others are in the way.")
     if reason := summary.get("registration_error"):
@@ -252,7 +257,7 @@ def _how_it_went(summary: Summary, output: str) -> str:
         figures = (
             f"{100 * compared['trained']:.1f}, and {100 * compared['builtin']:.1f} for the built-in model"
         )
-        return f"{measure}: {figures}; see {storage.join(output, NAME)}."
+        return f"{measure}: {figures}, a gain of {gain_in_words(compared)}; see {storage.join(output, NAME)}."
     scores = summary.get("sequences", {})
     if len(scores) > 1:
         lowest = sorted(scores, key=scores.__getitem__)[:LOWEST_SHOWN]

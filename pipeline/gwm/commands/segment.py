@@ -31,6 +31,7 @@ from gwm.masks.flagged import flagged_summary
 from gwm.masks.image_files import FileWriter
 from gwm.masks.job import own_model, tidy_output, write_masks
 from gwm.masks.merging import record_merging
+from gwm.masks.quality import quality_metrics
 from gwm.masks.unfinished_videos import unfinished_videos
 from gwm.report.masks import Section, write_segment_report
 from gwm.resume.shared_names import reserve_own_folder
@@ -87,6 +88,9 @@ def segment_with_model(
     check_coverage(running, plan, summary)
     sections = report_sections(running, inputs)
     write_segment_report(job, summary, running.entries, inputs, sections=sections, executor=running.executor)
+    if run.logger.is_tracking:
+        run.logger.log_output(quality_metrics(job.output, running.entries))
+    run.logger.log_result(summary)
     return summary
 
 
@@ -189,7 +193,9 @@ def obtain_model(run: Run, plan: SegmentPlan) -> tuple[Job[SegmentConfig], dict[
     config = plan.config
     if plan.learning is None:
         # The run that trained it may have failed to log it.
-        return plan.job, run.store_model(cast("Model", plan.job.model), 0, is_new=False)
+        trained = cast("Model", plan.job.model)
+        warning = read_validation(trained.url).get("warning", "")
+        return plan.job, run.store_model(trained, 0, is_new=False, warning=warning)
     from gwm.extras.adapt.steps import learn  # with all that trains; a given model needs none of it
 
     learned, summary = learn(run, plan.learning, train_first_cameras(run, plan, plan.learning))
@@ -239,8 +245,8 @@ def validation_of(job: Job[SegmentConfig], entries: Sequence[ShardEntry]) -> dic
         return model_results | output_results
     if output_results:
         return output_results
+    if any(entry.is_video for entry in entries):
+        return model_results
     # The results of a model that was trained on this output's videos do not apply once these are gone.
     is_trained_here = job.config.model == own_model(job.config)
-    if is_trained_here and not any(entry.is_video for entry in entries):
-        return {}
-    return model_results
+    return {} if is_trained_here or "warning" not in model_results else {"warning": model_results["warning"]}

@@ -13,11 +13,11 @@ from gwm.engine.job_run import engine_of
 from gwm.engine.marking import marks_output
 from gwm.engine.progress import write_summary
 from gwm.engine.run import Run, SharedOptions, open_run, uses_ray
-from gwm.engine.workload import Workload
 from gwm.extras.evaluate.validation_images import ValidationImages
 from gwm.formats import layouts, ownership
 from gwm.formats.checkpoints import TrainingState
 from gwm.formats.comparison import read_comparison
+from gwm.formats.gain import gain_metrics
 from gwm.formats.instance_record import UNCHECKED, read_instance_record
 from gwm.formats.job_states import read_progress
 from gwm.formats.model import Model, describe_backbone
@@ -30,7 +30,7 @@ from gwm.formats.validation import (
 from gwm.io import storage
 from gwm.report.page import Sample
 from gwm.report.training import no_gain_warning, write_training_report
-from gwm.tracking.mlflow_logger import store_again
+from gwm.tracking.mlflow_logger import MlflowLogger, reopened, store_model
 from gwm.training.instances import NO_OBJECTS
 from gwm.training.job import TrainingPlan, begin_training, train_segmenter
 from gwm.training.log import divergence_warning
@@ -46,6 +46,7 @@ NOT_VALIDATED = (
 class TrainingResult:
     """What the summary and the report say of a training."""
 
+    model: Model
     state: TrainingState
     seconds: float
     details: Mapping[str, Any]
@@ -78,31 +79,32 @@ def train(config: TrainConfig) -> dict[str, Any]:
     if training.is_finished:
         # A run that was killed at its very end has left them.
         ownership.delete_temporary_files(job.output.url, layouts.TRAINING)
-        result = _store_and_score_again(config, training, images, earlier_summary)
-        return summarise(training, result, warnings)
+        with reopened(job) as logger:
+            result = _score_again(logger, training, images, earlier_summary)
+            return summarise(logger, training, result, warnings)
     with open_run(job, SharedOptions.of(config), training.workload) as run:
         result = _train_and_score(run, training, images)
-        return summarise(training, result, warnings)
+        return summarise(run.logger, training, result, warnings)
 
 
 def _train_and_score(run: Run, training: TrainingPlan, images: ValidationImages | None) -> TrainingResult:
-    """Takes a training's remaining steps, logs its model, and scores it on the validation images, if any."""
+    """Takes a training's remaining steps, and scores its model on the validation images, if any."""
     job = training.job
     start_s = time.monotonic()
     state = train_segmenter(run, training)
     model = Model.open(job.output.url)
-    registration = run.store_model(model, job.config.num_steps)
     scores: dict[str, Any] = {}
     samples: list[Sample] = []
     if images:
-        scores, samples = validation_scores(run, images, model)
+        scores, samples = validation_scores(run.logger, images, model, job.config.num_steps)
     bottleneck = of_training(state.history, on_gpu=bool(job.config.placement.train_worker.num_gpus))
     run.logger.log_bottleneck(bottleneck)
     engine = engine_of("train", on_ray=uses_ray(training.workload, run.options.cluster))
     workers = {"engine": engine, "num_workers": job.config.num_workers}
     return TrainingResult(
+        model=model,
         state=state,
-        details={"instance_head": model.finds_instances, **registration, **scores, **workers, **bottleneck},
+        details={"instance_head": model.finds_instances, **scores, **workers, **bottleneck},
         samples=samples,
         found_no_objects=training.trains_instances and not model.finds_instances,
         usual_border=model.segmenter().usual_border,
@@ -110,28 +112,27 @@ def _train_and_score(run: Run, training: TrainingPlan, images: ValidationImages 
     )
 
 
-def _store_and_score_again(
-    config: TrainConfig,
+def _score_again(
+    logger: MlflowLogger,
     training: TrainingPlan,
     images: ValidationImages | None,
     earlier_summary: Mapping[str, Any],
 ) -> TrainingResult:
-    """Logs and scores the model that an earlier run has finished. The rest of the result is that run's."""
+    """Scores the model that an earlier run has finished. The rest of the result is that run's."""
     job = training.job
-    registration = store_again(job, job.config.num_steps)
     model = Model.open(job.output.url)
     scores: dict[str, Any] = {}
     samples: list[Sample] = []
     if images:
-        with open_run(job, SharedOptions.of(config), Workload(is_small=lambda: True)) as run:
-            scores, samples = validation_scores(run, images, model)
+        scores, samples = validation_scores(logger, images, model, job.config.num_steps)
     elif "validation" in earlier_summary:
         scores = {"validation": earlier_summary["validation"]}
     workers = {key: earlier_summary[key] for key in ("engine", "num_workers") if key in earlier_summary}
     has_sought_objects = read_instance_record(job.output.url) is not None
     return TrainingResult(
+        model=model,
         state=replace(published_state(job.output.url), fallbacks=earlier_summary.get("fallbacks", [])),
-        details={"instance_head": model.finds_instances, **registration, **scores, **workers},
+        details={"instance_head": model.finds_instances, **scores, **workers},
         samples=samples,
         found_no_objects=has_sought_objects and not model.finds_instances,
         usual_border=model.segmenter().usual_border,
@@ -160,16 +161,18 @@ def validation_images(config: TrainConfig, recorded: str | None) -> tuple[Valida
 
 
 def validation_scores(
-    run: Run, images: ValidationImages, model: Model
+    logger: MlflowLogger, images: ValidationImages, model: Model, step: int
 ) -> tuple[dict[str, Any], list[Sample]]:
     """Scores trained and built-in model on validation images; returns the logged scores and examples to report."""
     validated = images.score(model.segmenter())
-    run.logger.log_metrics(validated.metrics, step=run.job.config.num_steps)
+    logger.log_metrics(validated.metrics, step=step)
     return {"validation": validated.scores}, validated.samples
 
 
-def summarise(training: TrainingPlan, result: TrainingResult, warnings: Sequence[str]) -> dict[str, Any]:
-    """Writes a training's summary (steps, final loss, validation, warnings) and its report; returns the summary."""
+def summarise(
+    logger: MlflowLogger, training: TrainingPlan, result: TrainingResult, warnings: Sequence[str]
+) -> dict[str, Any]:
+    """Logs a training's model with its warnings, and writes its summary and its report; returns the summary."""
     job = training.job
     state = result.state
     checks = read_validation(job.output.url)
@@ -189,8 +192,17 @@ def summarise(training: TrainingPlan, result: TrainingResult, warnings: Sequence
     sections: dict[str, Any] = {}
     if comparison:
         sections["held_out"] = comparison.summary()
+        logger.log_metrics(gain_metrics("held_out", sections["held_out"]), step=job.config.num_steps)
     if instances:
         sections["instances"] = instances.summary()
+    registration = store_model(
+        logger,
+        result.model,
+        job.config.tracking,
+        job.config.num_steps,
+        is_new=not training.is_finished,
+        warning=checks.get("warning", ""),
+    )
     status = "skipped" if training.is_finished else "done"
     summary = write_summary(
         job,
@@ -207,8 +219,10 @@ def summarise(training: TrainingPlan, result: TrainingResult, warnings: Sequence
         **sections,
         **checks,
         **result.details,
+        **registration,
     )
     if instances and "objects" not in result.details.get("validation", {}):
         say(f"gwm: {UNCHECKED}")
     write_training_report(job.config, summary, comparison, state.history, result.samples)
+    logger.log_result(summary)
     return summary

@@ -4,12 +4,14 @@ import math
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from typing import Any, TypeVar
 
 import pyarrow as pa
 
 from gwm.common.console import say, say_once
+from gwm.common.errors import GwmError
 from gwm.config import PrepareConfig, SegmentConfig
 from gwm.engine.bottleneck import Clocks, of_stages
 from gwm.engine.executor import Executor, Stages
@@ -18,7 +20,7 @@ from gwm.engine.progress import JobProgress, UnitTotals, write_summary
 from gwm.engine.resources import network_stage
 from gwm.formats.manifest import PartWriter, ShardEntry
 from gwm.formats.manifest import totals as sums_of
-from gwm.resume.failed_inputs import failed_inputs
+from gwm.resume.failed_inputs import failed_inputs, failures
 from gwm.resume.to_do import JobInputs
 from gwm.resume.units import WAITING, Input, Outcome
 from gwm.tracking.mlflow_logger import MlflowLogger
@@ -56,8 +58,8 @@ class JobRun:
     has_planned: bool = False
     is_main: bool = True
     """Whether this job makes the command's output. Only this job's totals and datasets are logged to MLflow."""
-    _has_passing_failures: bool = False
-    """Whether a unit failed for a reason that may pass, so that the next run tries it again."""
+    _passing_failure: dict[str, str] | None = None
+    """The `source` and `reason` of the first unit that failed for a reason that may pass, and so left no record."""
     _stage_seconds: Counter[str] = field(default_factory=Counter)
     """The seconds by stage spent within `units`. Unlike `totals`, it excludes the steps that follow."""
 
@@ -95,7 +97,10 @@ class JobRun:
                     manifest.add(outcome.entry)
                     self.progress.forget(outcome.entry.unit)
                 elif outcome.reason:
-                    self._has_passing_failures = True
+                    self._passing_failure = self._passing_failure or {
+                        "source": outcome.source,
+                        "reason": outcome.reason,
+                    }
                     say(
                         f"gwm: {outcome.source} is skipped, and the next run tries it again: {outcome.reason}."
                     )
@@ -132,26 +137,34 @@ class JobRun:
     def sum_up(self) -> dict[str, Any]:
         """Returns, for summary.json, the `bytes` written, counts of omitted inputs, and totals over all shards."""
         self.entries = entries = self.job.output.table()
+        sums = asdict(sums_of(entries))
         if self.is_main:
             self.logger.log_dataset(self.job.output.url, entries, context="output")
+            self.logger.log_output({name.removeprefix("num_"): count for name, count in sums.items()})
         counts = {"gone": self.totals.num_gone, "noai": self.totals.num_noai}
         counts = {name: count for name, count in counts.items() if count}
         return {
             "bytes": self.totals.num_bytes,
             **counts,
             **self._failures(),
-            "dataset": asdict(sums_of(entries)),
+            "dataset": sums,
         }
 
     def _failures(self) -> dict[str, Any]:
-        """Returns the summary's `failed_inputs`, if any input has failed and `max_failed_share` may tolerate that."""
+        """Returns the summary's `first_failure`, if any, and `failed_inputs` if `max_failed_share` may tolerate it."""
         config: PrepareConfig | SegmentConfig = self.job.config
-        if not (config.max_failed_share and (self.totals.num_errors or self.totals.units["quarantined"])):
+        if not (self.totals.num_errors or self.totals.units["quarantined"]):
             return {}
         spec = config.videos if isinstance(config, PrepareConfig) else config.images
+        first = self._passing_failure
+        with suppress(GwmError):  # another job may be deleting the record
+            first = first or next(failures(self.job.output, spec, self.entries), None)
+        named = {"first_failure": first} if first else {}
+        if not config.max_failed_share:
+            return named
         found = failed_inputs(self.job.output, spec, self.entries)
         is_few = found["failed"] / max(1, found["in_all"]) <= config.max_failed_share
-        return {"failed_inputs": found | {"is_tolerated": is_few and not self._has_passing_failures}}
+        return named | {"failed_inputs": found | {"is_tolerated": is_few and not self._passing_failure}}
 
     def write_summary(self, counts: Mapping[str, int] | None = None, **values: Any) -> dict[str, Any]:
         """Writes and returns summary.json: counts of done, skipped and failed work, timings, and the given values."""

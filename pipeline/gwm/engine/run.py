@@ -171,9 +171,9 @@ class Run:
         if self._logger is not None:
             self._logger.set_tags({"gwm.fingerprint": job.fingerprint})
 
-    def store_model(self, model: Model, step: int, *, is_new: bool = True) -> dict[str, str]:
-        """Logs a model in MLflow. Returns `registration_error` for the summary if a requested registration fails."""
-        return store_model(self.logger, model, self.options.tracking, step, is_new=is_new)
+    def store_model(self, model: Model, step: int, *, is_new: bool = True, warning: str) -> dict[str, str]:
+        """Logs a model with its warning. Returns the summary's `registration_error` if a requested one fails."""
+        return store_model(self.logger, model, self.options.tracking, step, is_new=is_new, warning=warning)
 
     def close(self, error: BaseException | None = None) -> None:
         """Ends the MLflow run, and restores the process's own Ray settings."""

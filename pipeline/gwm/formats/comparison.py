@@ -4,12 +4,14 @@ import json
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
+from statistics import fmean
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from gwm.common.errors import parsing
 from gwm.formats import ownership
+from gwm.formats.gain import gain_interval
 from gwm.io import storage
 
 FILE = "held_out.json"
@@ -46,9 +48,15 @@ class HeldOutComparison:
     min_object_score: float | None
 
     def summary(self) -> dict[str, Any]:
-        """Returns both models' overlap scores and the number of held-out videos, as a dict for the job's summary."""
+        """Returns both models' overlaps, the interval of the gain and the number of videos, for the job's summary."""
         by_num_videos = [[*each] for each in self.by_num_videos]
-        return asdict(self) | {"videos": len(self.videos), "by_num_videos": by_num_videos}
+        gains = [trained - builtin for builtin, trained in self.videos.values()]
+        interval = gain_interval(self.trained - self.builtin, gains, fmean)
+        return asdict(self) | {
+            "videos": len(gains),
+            "by_num_videos": by_num_videos,
+            "gain_interval": interval,
+        }
 
 
 def suggested_threshold(scores: Sequence[float | None], margin: float = 0.0) -> float | None:

@@ -19,6 +19,7 @@ from gwm.cli.places import PATHS, key_of, tidy_path
 from gwm.cli.running import run_command
 from gwm.cli.schema import CONFIGS, PLACES
 from gwm.cli.unfinished import wait_for_earlier_jobs
+from gwm.common.console import say
 from gwm.common.errors import GwmError
 from gwm.common.load_config import TO_BE_GIVEN, Options, load_config, merged_values, python_options
 from gwm.common.local_ray import local_ray_environment
@@ -80,7 +81,10 @@ def _run(
             options[key] = stack.enter_context(stored_list(options[key], output))
         config = read_config(command, path, [], options)
         with local_ray_environment(config.placement.address), keeping_torch_settings(), default_torch_modes():
-            return dict(run_command(command, config, [*options]))
+            summary = dict(run_command(command, config, [*options]))
+    if warning := summary.get("warning"):
+        say(f"gwm: warning: {warning}")
+    return summary
 
 
 def _options_of(keywords: Mapping[str, Any]) -> dict[str, Any]:

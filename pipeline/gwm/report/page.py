@@ -20,6 +20,7 @@ from gwm.common.console import printable, without_secrets
 from gwm.formats import ownership
 from gwm.formats.objects import ObjectList
 from gwm.formats.ownership.files import is_folder_or_broken_link
+from gwm.formats.ownership.layout import REPORT
 from gwm.io import storage
 from gwm.media.legend import Colour
 from gwm.report.curves import HEIGHT, WIDTH, Curve
@@ -27,7 +28,7 @@ from gwm.report.curves import HEIGHT, WIDTH, Curve
 if TYPE_CHECKING:  # it loads the codecs, which the command line does not need
     from gwm.media.frames import FrameList
 
-NAME = "report.html"
+NAME = REPORT
 HEAD_BYTES = 4096
 """The digest of a page's content appears within this many bytes of the start of the file."""
 SHOWN_FIRST = ("mask", "after")

@@ -8,6 +8,7 @@ from gwm.common.console import counted, version
 from gwm.common.fingerprint import digest
 from gwm.config import DecodeLimits, TrainConfig
 from gwm.formats.comparison import KEPT_SHARE, MASKS, MAX_SUGGESTED, HeldOutComparison, read_held_out_frames
+from gwm.formats.gain import gain_in_words, interval_in_words
 from gwm.formats.instance_record import PICTURES, InstanceRecord, picture_urls, read_instance_record
 from gwm.io import storage
 from gwm.report.curves import History, history_curve
@@ -41,19 +42,20 @@ def validation_measure(validation: Mapping[str, Any]) -> str:
 def no_gain_warning(comparison: HeldOutComparison | None, validation: Mapping[str, Any] | None) -> str:
     """Returns a warning if training did not measurably help, else "". Ground truth decides if there is any."""
     if validation is not None:
-        trained, builtin = validation["trained"], validation["builtin"]
+        compared = validation
         where = f"{validation_measure(validation)} on the validation images"
     elif comparison is not None:
-        trained, builtin = comparison.trained, comparison.builtin
+        compared = comparison.summary()
         where = "the overlap with pseudo-labels on held-out videos"
     else:
         return ""
+    trained, builtin = compared["trained"], compared["builtin"]
     if trained - builtin >= LEAST_GAIN:
         return ""
     return (
         f"Training did not measurably help on new scenes: {where} is {100 * trained:.1f}, and {100 * builtin:.1f} with "
-        "the built-in model. Train on more videos of different scenes in which your objects move, or run gwm segment "
-        "with model=builtin."
+        f"the built-in model, a gain of {gain_in_words(compared)}. Train on more videos of different scenes in which "
+        "your objects move, or run gwm segment with model=builtin."
     )
 
 
@@ -79,15 +81,18 @@ def write_training_report(
             title="Training",
             lead="The model was trained on the motion in videos, without labels. This page compares it with the "
             "built-in model on scenes that it was not trained on.",
-            headline=(f"{100 * (gain['trained'] - gain['builtin']):+.1f}", "points over the built-in model")
-            if gain
-            else None,
+            headline=_headline(gain) if gain else None,
             warning=summary.get("warning", ""),
             blocks=[*_blocks(config, summary, comparison, history, samples)],
             facts={"flow": config.flow, "frames": f"{summary['frames']:,}", "steps": f"{summary['steps']:,}"},
         )
 
     update_report(storage.join(config.output, NAME), digest({"shown": shown}), content)
+
+
+def _headline(compared: Mapping[str, Any]) -> tuple[str, str]:
+    caption = ", ".join(filter(None, ["points over the built-in model", interval_in_words(compared)]))
+    return f"{100 * (compared['trained'] - compared['builtin']):+.1f}", caption
 
 
 def _blocks(
@@ -185,6 +190,8 @@ def _comparison_block(comparison: HeldOutComparison | None, validation: Mapping[
     elif validation is not None:
         measure = f"J against the true masks of {counted(validation['images'], 'validation image')}"
         rows.append((measure, *_figures(validation["builtin"], validation["trained"])))
+    if validation is not None:
+        notes.append(f"The gain in {validation_measure(validation)} is {gain_in_words(validation)}.")
     if comparison is not None:
         measure = f"overlap with pseudo-labels in {counted(len(comparison.videos), 'held-out video')}"
         rows.append((measure, *_figures(comparison.builtin, comparison.trained)))
@@ -194,6 +201,7 @@ def _comparison_block(comparison: HeldOutComparison | None, validation: Mapping[
             if comparison.is_cross_validated
             else "The held-out videos never entered training."
         )
+        notes.append(f"The gain in overlap is {gain_in_words(comparison.summary())}.")
         notes.append(
             "Pseudo-labels mark what moves, so this overlap can tell a large gain from a small one, but it is not an "
             "estimate of J (IoU with true masks)."
@@ -203,6 +211,8 @@ def _comparison_block(comparison: HeldOutComparison | None, validation: Mapping[
             "No video could be held out. The default model needs two videos with motion for that, and MaskFormer on "
             "the default backbone needs 64. Clips, copies and resolutions of one video count as one."
         )
+    if rows:
+        notes.append("If an interval includes 0, the choice of videos or images alone may explain that gain.")
     if validation is None:
         notes.append(
             "For real J, run the same command with validation=FOLDER, which has images/ and their masks/. For AP, give "
@@ -230,12 +240,13 @@ def _more_videos_block(comparison: HeldOutComparison) -> Block:
         )
     return Block(
         title=title,
-        text=f"{verdict} Each row is a linear probe that was trained beside the model on some of the videos.",
+        text=f"{verdict} Each row is a linear probe that was trained beside the model on a share of the videos "
+        "that it is not scored on.",
         header=("trained on", "built-in model", "probe", "gain"),
         rows=[
             (f"{share}: {counted(count, 'video')}", *_figures(comparison.builtin, value))
             for share, (count, value) in zip(
-                ("a quarter", "half", "all"), comparison.by_num_videos, strict=True
+                ("a quarter", "half", "all others"), comparison.by_num_videos, strict=True
             )
         ],
     )

@@ -1,8 +1,8 @@
-"""Counts the inputs of a job that have failed, in this run or an earlier one, for the option `max_failed_share`."""
+"""Counts and names the inputs of a job that have failed, in this run or an earlier one."""
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice
+from collections.abc import Callable, Iterator, Sequence
+from itertools import chain, islice
 from typing import Any
 
 from gwm.formats.dataset import Dataset, quarantine_entry
@@ -20,29 +20,35 @@ def failed_inputs(output: Dataset, spec: str, shards: Sequence[ShardEntry]) -> d
 
     `shards` are all of the output. The parts of a job count together.
     """
-    reports = in_order(storage.read_json, output.quarantine_urls())
+    is_own = _own_test(output, spec)
+    tally = _Tally()
+    for entry in filter(is_own, chain(shards, output.skipped())):
+        tally.add_written(entry)
+    for entry in filter(is_own, map(quarantine_entry, in_order(storage.read_json, output.quarantine_urls()))):
+        tally.add_quarantined(entry)
+    names = (failure["source"] for failure in failures(output, spec, shards))
+    return {**tally.counts(), "examples": [*dict.fromkeys(islice(names, NUM_NAMED))]}
+
+
+def failures(output: Dataset, spec: str, shards: Sequence[ShardEntry]) -> Iterator[dict[str, str]]:
+    """Yields the `source` and the `reason` of each failed image of `spec`, and of each failed unit of a video."""
+    is_own = _own_test(output, spec)
+    for report in in_order(storage.read_json, output.quarantine_urls()):
+        if is_own(quarantine_entry(report)):
+            yield {"source": report["source"], "reason": report["reason"]}
+    for entry in shards:
+        if entry.num_errors and is_own(entry):
+            rows = output.read_shard(entry.unit, ["source", "error"]).drop_null().to_pylist()
+            for row in rows[:1] if entry.is_video else rows:
+                yield {"source": row["source"], "reason": row["error"]}
+
+
+def _own_test(output: Dataset, spec: str) -> Callable[[ShardEntry], bool]:
+    """Returns a test of whether a unit may have inputs of `spec`."""
     scope = JobScope(output, spec, prune=False)
-    quarantined = [quarantine_entry(report) for report in reports]
-    skipped = output.skipped()
     # The names do not show which inputs are a list's or a single file's. Then the whole output counts.
     is_narrowed = not scope.is_whole_output and scope.has_folder
-
-    def own(entries: Iterable[ShardEntry]) -> Iterator[ShardEntry]:
-        return (entry for entry in entries if not (is_narrowed and scope.begins_outside(entry)))
-
-    tally = _Tally()
-    for entries in (shards, skipped):
-        for entry in own(entries):
-            tally.add_written(entry)
-    for entry in own(quarantined):
-        tally.add_quarantined(entry)
-    names = (
-        name
-        for entries in (quarantined, shards)
-        for entry in own(entries)
-        for name in _failed_in(output, entry)
-    )
-    return {**tally.counts(), "examples": [*dict.fromkeys(islice(names, NUM_NAMED))]}
+    return lambda entry: not (is_narrowed and scope.begins_outside(entry))
 
 
 class _Tally:
@@ -87,11 +93,3 @@ class _Tally:
             "failed": self._num_failed_images + len(self._failed_videos) + in_archives,
             "in_all": self._num_images + len(self._videos) + in_archives,
         }
-
-
-def _failed_in(output: Dataset, entry: ShardEntry) -> list[str]:
-    """Returns the names of the inputs of a unit that have failed."""
-    if not entry.num_bytes or (entry.is_video and entry.num_errors):
-        return [entry.source]
-    rows = output.read_shard(entry.unit, ["source", "error"]).to_pylist() if entry.num_errors else ()
-    return [row["source"] for row in rows if row["error"]]

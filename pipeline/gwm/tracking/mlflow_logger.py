@@ -1,14 +1,15 @@
 """Best-effort MLflow logging through a queue and one thread, so that an outage neither stops nor slows a job."""
 
 import os
+import posixpath
 import queue
 import re
 import sqlite3
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Collection, Mapping
-from contextlib import closing, suppress
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
@@ -17,10 +18,11 @@ from gwm.common.console import inform, say, say_once, version, without_secrets
 from gwm.common.errors import GwmError, causes_of, missing_package
 from gwm.common.fingerprint import flatten
 from gwm.config import EvaluateConfig, TrackingConfig, TrainTrackingConfig
+from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import ShardEntry, content_digest
 from gwm.formats.model import Model
-from gwm.formats.ownership.layout import OWN_STORE
+from gwm.formats.ownership.layout import OWN_STORE, REPORT
 from gwm.formats.shard_index import ShardIndex
 from gwm.io import storage
 from gwm.tracking.mlflow_models import FOLDER, SegmenterFiles, find_logged_model, log_segmenter
@@ -132,6 +134,11 @@ class MlflowLogger:
             registered_model=getattr(config, "registered_model", None),
         )
 
+    @property
+    def is_tracking(self) -> bool:
+        """Whether anything is logged, and so worth measuring."""
+        return self._description is not None
+
     def log_metrics(
         self, metrics: Mapping[str, float], step: int | None = None, *, are_scores: bool = False
     ) -> None:
@@ -153,6 +160,17 @@ class MlflowLogger:
         """Logs a job's totals so far, which take the place of those of any earlier command in the same run."""
         now_ms = int(time.time() * 1000)
         self._put(lambda run: run.log_totals(totals, step, now_ms))
+
+    def log_output(self, figures: Mapping[str, float]) -> None:
+        """Logs figures of the whole output, whichever commands wrote it, as metrics such as `output/rows`."""
+        self.log_metrics({f"output/{name}": value for name, value in figures.items()})
+
+    def log_result(self, summary: Mapping[str, Any]) -> None:
+        """Tags the run with the warning of a command that has ended, and uploads the reports in its output."""
+        self._put(lambda run: run.set_warning(summary.get("warning", "")))
+        self._put(partial(_upload_report, summary["output"], ""))
+        if summary["command"] == "segment":  # it may have trained a model
+            self._put(partial(_upload_report, summary["output"], "model"))
 
     def log_bottleneck(self, summary: Mapping[str, Any]) -> None:
         """Logs the stages' utilisation and prints the advice on the bottleneck, if the job's summary has them."""
@@ -191,7 +209,9 @@ class MlflowLogger:
 
         self._put(use)
 
-    def log_segmenter(self, url: str, sha256: str, step: int, *, is_new: bool = True) -> str | None:
+    def log_segmenter(
+        self, url: str, sha256: str, step: int, *, is_new: bool = True, warning: str = ""
+    ) -> str | None:
         """Uploads the trained segmenter as a servable MLflow model, registers it if configured, and waits for both.
 
         Returns None on success, or else the reason. Unless `is_new`, another run may have logged the model already.
@@ -208,6 +228,7 @@ class MlflowLogger:
                     registered_model=self._registered_model,
                     step=step,
                     is_new=is_new,
+                    warning=warning,
                 )
                 inform(f"gwm: the model is stored in MLflow as models:/{log_segmenter(run, files)}")
             is_stored.set()
@@ -350,23 +371,37 @@ def artifact_location(uri: str, output: str) -> str | None:
     return storage.join(output, "mlflow_artifacts") if is_database else None
 
 
+def _upload_report(output: str, folder: str, run: MlflowRun) -> None:
+    """Stores the report in a folder of an output as an artifact, unless it is missing or a user has written it."""
+    url = storage.join(output, folder).rstrip("/")
+    if (page := storage.read_if_present(storage.join(url, REPORT))) and ownership.owns(url, REPORT):
+        run.client.log_text(run.run_id, page.decode(), posixpath.join(folder, REPORT))
+
+
 def store_model(
-    logger: MlflowLogger, model: Model, tracking: TrainTrackingConfig, step: int, *, is_new: bool = True
+    logger: MlflowLogger,
+    model: Model,
+    tracking: TrainTrackingConfig,
+    step: int,
+    *,
+    is_new: bool,
+    warning: str,
 ) -> dict[str, str]:
-    """Logs a model. Returns `registration_error` for the summary if a requested registration fails."""
-    reason = logger.log_segmenter(model.url, model.sha256, step, is_new=is_new)
+    """Logs a model with its warning. Returns `registration_error` for the summary if a requested registration fails."""
+    reason = logger.log_segmenter(model.url, model.sha256, step, is_new=is_new, warning=warning)
     return {"registration_error": reason} if reason and tracking.registered_model else {}
 
 
-def store_again(job: "Job[Any]", step: int) -> dict[str, str]:
-    """Logs an already trained model in MLflow, in case the run that trained it failed to; makes no duplicate."""
+@contextmanager
+def reopened(job: "Job[Any]") -> Iterator[MlflowLogger]:
+    """Yields the logger of a finished training, to add what an earlier command failed to log. It makes no new store."""
     is_asked = tracking_uri(job.config.tracking) or job.config.tracking.registered_model
-    if not is_asked and not storage.exists(storage.join(job.output.url, OWN_STORE)):
-        return {}
-    model, logger = Model.open(job.output.url, has_served=True), MlflowLogger.start(job)
-    result = store_model(logger, model, job.config.tracking, step, is_new=False)
-    logger.finish("FINISHED")
-    return result
+    is_tracked = is_asked or storage.exists(storage.join(job.output.url, OWN_STORE))
+    logger = MlflowLogger.start(job) if is_tracked else MlflowLogger(None)
+    try:
+        yield logger
+    finally:
+        logger.finish("FINISHED")
 
 
 def link_scored(logger: MlflowLogger, job: "Job[EvaluateConfig]") -> None:

@@ -21,7 +21,7 @@ from gwm.common.fingerprint import Scalar, flatten
 from gwm.config import SegmentConfig
 from gwm.formats.model import read_classes
 from gwm.media.pictures import encode_png
-from gwm.tracking.mlflow_run import MlflowRun, import_mlflow
+from gwm.tracking.mlflow_run import WARNING_TAG, MlflowRun, import_mlflow, tag_value
 from gwm_model.config import CONFIG_FILE
 
 IMAGE = "image"
@@ -85,6 +85,8 @@ class SegmenterFiles:
     """The number of steps for which the segmenter was trained."""
     is_new: bool = True
     """Whether the current run trained the segmenter."""
+    warning: str = ""
+    """The reasons to doubt the segmenter, if there are any."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -104,8 +106,13 @@ def log_segmenter(run: MlflowRun, files: SegmenterFiles) -> str:
         model_id = find_logged_model(run, files.sha256)
     if model_id is None or not run.client.list_logged_model_artifacts(model_id):
         model_id = _upload(run, files)
+    warning = tag_value(files.warning)
+    if warning:
+        run.client.set_logged_model_tags(model_id, {WARNING_TAG: warning})
+    elif WARNING_TAG in run.client.get_logged_model(model_id).tags:
+        run.client.delete_logged_model_tag(model_id, WARNING_TAG)
     if files.registered_model is not None:
-        _register(run, model_id, files.registered_model)
+        _register(run, model_id, files.registered_model, warning)
     return model_id
 
 
@@ -230,8 +237,11 @@ def _requirement(package: str) -> str:
         return package
 
 
-def _register(run: MlflowRun, model_id: str, name: str) -> None:
-    """Registers a logged model as the newest version of `name`, unless it is already one of its versions."""
+def _register(run: MlflowRun, model_id: str, name: str, warning: str) -> None:
+    """Registers a logged model as the newest version of `name`, unless it is already one of its versions.
+
+    A new version has its warning from the start, so that no program can take it for one without.
+    """
     client, exceptions = run.client, import_mlflow().exceptions
     try:
         client.create_registered_model(name)
@@ -240,5 +250,11 @@ def _register(run: MlflowRun, model_id: str, name: str) -> None:
             raise
     source = f"models:/{model_id}"
     versions = client.search_model_versions(f"name = '{name}'")
-    if all(version.source != source for version in versions):
-        client.create_model_version(name, source, run_id=run.run_id, model_id=model_id)
+    known = next((version for version in versions if version.source == source), None)
+    if known is None:
+        tags = {WARNING_TAG: warning} if warning else {}
+        client.create_model_version(name, source, run_id=run.run_id, tags=tags, model_id=model_id)
+    elif warning:
+        client.set_model_version_tag(name, known.version, WARNING_TAG, warning)
+    elif WARNING_TAG in known.tags:
+        client.delete_model_version_tag(name, known.version, WARNING_TAG)

@@ -25,6 +25,8 @@ PARAMS_IN_BATCH = 100
 DEFAULT_EXPERIMENT = "gwm"
 LATEST = "gwm.latest."
 """MLflow never changes a parameter. So an option that a rerun has changed gets a tag, whose name begins with this."""
+WARNING_TAG = "gwm.warning"
+"""The tag of a run, a logged model and a registered version that has the summary's `warning`, if there is one."""
 EXPERIMENT_NAME_VARIABLE = "MLFLOW_EXPERIMENT_NAME"
 EXPERIMENT_ID_VARIABLE = "MLFLOW_EXPERIMENT_ID"
 UNKNOWN_ID_ERRORS = ("RESOURCE_DOES_NOT_EXIST", "INVALID_PARAMETER_VALUE")
@@ -189,7 +191,14 @@ class MlflowRun:
     def set_tags(self, tags: Mapping[str, str]) -> None:
         """Sets or replaces tags."""
         for name, value in tags.items():
-            self.client.set_tag(self.run_id, name, without_secrets(value)[:LONGEST_TAG])
+            self.client.set_tag(self.run_id, name, tag_value(value))
+
+    def set_warning(self, warning: str) -> None:
+        """Tags the run with a warning. An empty one removes that of an earlier command."""
+        if warning:
+            self.set_tags({WARNING_TAG: warning})
+        elif WARNING_TAG in self.client.get_run(self.run_id).data.tags:
+            self.client.delete_tag(self.run_id, WARNING_TAG)
 
     def log_picture(self, name: str, encoded: bytes, step: int) -> None:
         """Logs an encoded image under a name and a step; the run's page shows such images by step."""
@@ -250,7 +259,7 @@ class MlflowRun:
     def _tag_changes(self, run: Any, description: RunDescription) -> None:
         """Tags a continued run with this version of gwm, and with exactly those options that differ from its own."""
         changed = {
-            LATEST + key: without_secrets(value)[:LONGEST_TAG]
+            LATEST + key: tag_value(value)
             for key, value in description.params.items()
             if key in run.data.params and run.data.params[key] != value[:LONGEST_PARAM]
         }
@@ -330,6 +339,11 @@ def is_refusal(error: BaseException) -> bool:
     """Whether the server refused a request, so that repeating it is useless."""
     status = int(error.get_http_status_code()) if hasattr(error, "get_http_status_code") else 0
     return isinstance(error, GwmError) or (400 <= status < 500 and status != 429)
+
+
+def tag_value(text: str) -> str:
+    """Returns a text as a tag may hold it: without secrets, and not too long."""
+    return without_secrets(text)[:LONGEST_TAG]
 
 
 def _tags(description: RunDescription) -> dict[str, str]:

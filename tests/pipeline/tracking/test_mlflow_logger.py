@@ -1,11 +1,13 @@
 """A command's run in MLflow, at best effort: the tour has its runs on a server that works."""
 
+import json
 import math
 import re
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pyarrow.parquet as pq
 import pytest
 from mlflow import MlflowClient
 
@@ -13,6 +15,7 @@ from gwm.cli.main import main
 from gwm.common.fingerprint import digest
 from gwm.config import PrepareConfig, TrackingConfig
 from gwm.engine.job import Job
+from gwm.extras.demo.scenes import render_scene
 from gwm.formats.dataset import Dataset
 from gwm.io import storage
 from gwm.media.pictures import encode_jpeg
@@ -161,7 +164,44 @@ def test_a_run_shows_the_options_and_totals_of_the_latest_command(
     assert changed(second) == {"gwm.latest.retry_quarantined": "True"}
     totals = [second.metrics[name] for name in ("rows", "units_done", "units_skipped", "units_quarantined")]
     assert totals == [0, 0, 1, 0]
+    assert (second.metrics["output/rows"], second.metrics["output/videos"]) == (4, 1)
     assert changed(prepare()) == {}
+
+
+def test_a_run_of_segment_describes_the_whole_output_and_keeps_its_report(
+    mlflow_server: str, tiny_model: str, tmp_path: Path, without_ray: None, capsys: pytest.CaptureFixture[str]
+) -> None:
+    photos, output = tmp_path / "photos", tmp_path / "masks"
+    photos.mkdir()
+    (photos / "broken.jpg").write_bytes(b"no image")
+    words = ["segment", str(photos), str(output), f"model={tiny_model}", f"tracking.uri={mlflow_server}"]
+    for seed in range(2):
+        (photos / f"{seed}.jpg").write_bytes(encode_jpeg(render_scene(seed, num_frames=1).frames[0]))
+        assert main([*words, "frames=false"]) == 2
+        printed = capsys.readouterr()
+        reason = json.loads(printed.out)["first_failure"]["reason"]
+        assert f"The first is broken.jpg: {reason}." in printed.err
+    (run,) = runs(mlflow_server, str(output))
+    masks, metrics = pq.read_table(output / "shards").to_pydict(), run.data.metrics
+    assert reason in masks["error"]
+    assert (metrics["output/rows"], metrics["output/measured_masks"]) == (3, 2)
+    qualities = [quality for quality in masks["quality"] if quality is not None]
+    assert metrics["output/quality_p25"] == pytest.approx(np.percentile(qualities, 25))
+    stored = MlflowClient(mlflow_server).download_artifacts(run.info.run_id, "report.html", str(tmp_path))
+    assert Path(stored).read_text() == (output / "report.html").read_text()
+
+
+def test_a_users_own_report_is_not_uploaded_and_an_old_warning_goes(
+    mlflow_server: str, tmp_path: Path
+) -> None:
+    (tmp_path / "report.html").write_text("private")
+    for warning in ("It may be wrong.", ""):
+        logger = start(str(tmp_path), mlflow_server)
+        logger.log_result({"command": "prepare", "output": str(tmp_path), "warning": warning})
+        assert logger.finish("FINISHED") == 0
+        (run,) = runs(mlflow_server, str(tmp_path))
+        assert run.data.tags.get("gwm.warning") == (warning or None)
+    assert not MlflowClient(mlflow_server).list_artifacts(run.info.run_id)
 
 
 def test_an_outage_in_the_middle_loses_entries_not_the_job(

@@ -265,6 +265,29 @@ PHOTO = TESTS / "released/fb2ae98/elk.jpg"
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("without_ray")
+def test_a_trainings_warning_is_printed_and_tags_its_run_its_model_and_its_version(
+    mlflow_server: str,
+    rendered_flow: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capfd: pytest.CaptureFixture[str],
+) -> None:
+    name, client = f"gwm-{uuid.uuid4().hex[:8]}", mlflow.MlflowClient(mlflow_server)
+    tracking = [f"tracking.uri={mlflow_server}", f"tracking.registered_model={name}"]
+    monkeypatch.setattr("gwm.commands.train.read_validation", lambda _: {})
+    for warning in ("It has diverged.", "It still has.", ""):  # reruns bring the tags up to date
+        monkeypatch.setattr("gwm.commands.train.divergence_warning", lambda _, said=warning: said)
+        assert main(["train", rendered_flow, str(tmp_path), *SHORT, *tracking]) == 0
+        assert (f"gwm: warning: {warning}\n" in capfd.readouterr().err) == bool(warning)
+        version = client.get_model_version(name, "1")
+        model = client.get_logged_model(version.source.removeprefix("models:/"))
+        for tags in (version.tags, model.tags, client.get_run(version.run_id).data.tags):
+            assert tags.get("gwm.warning") == (warning or None)
+    assert "report.html" in [file.path for file in client.list_artifacts(version.run_id)]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("without_ray")
 @pytest.mark.parametrize("command", ["train", "adapt", "segment"])
 def test_a_rerun_brings_a_model_into_a_bucket_and_it_segments_from_there(
     command: str,

@@ -168,6 +168,10 @@ def test_a_training_that_did_not_help_says_so(trained: TrainConfig, tmp_path: Pa
         cv2.imwrite(str(mask), np.pad(np.full((8, 8), 255, np.uint8), ((56, 0), (88, 0))))
     summary = train(replace(trained, output=str(tmp_path), validation=str(stills)))
     assert summary["warning"].startswith("Training did not measurably help on new scenes")
+    for compared in (summary["validation"], summary["held_out"]):
+        low, high = compared["gain_interval"]
+        assert low <= round(compared["trained"] - compared["builtin"], 4) <= high
+    assert "95 % interval" in summary["warning"]
     assert summary["warning"] in (tmp_path / "report.html").read_text()
     comparison = read_comparison(str(tmp_path))
     assert not no_gain_warning(comparison, None)

@@ -15,8 +15,9 @@ from gwm.extras.adapt import steps
 from gwm.extras.adapt.layout import ADAPTATION
 from gwm.extras.adapt.plan import plan_learning
 from gwm.formats import ownership
+from gwm.formats.model import Model
 from gwm.formats.validation import read_validation
-from gwm.tracking.mlflow_logger import store_again
+from gwm.tracking.mlflow_logger import reopened, store_model
 
 
 @marks_output
@@ -31,7 +32,14 @@ def adapt(config: AdaptConfig) -> dict[str, Any]:
         ownership.delete_temporary_files(job.output.url, ADAPTATION)
         units = {"done": 0, "skipped": 1, "quarantined": 0}
         summary = {"command": "adapt", "output": job.output.url, "units": units, "seconds": {"total": 0.0}}
-        return summary | read_validation(job.output.url) | store_again(job, 0)
+        validation = read_validation(job.output.url)
+        with reopened(job) as logger:
+            model, warning = Model.open(job.output.url, has_served=True), validation.get("warning", "")
+            stored = store_model(logger, model, job.config.tracking, 0, is_new=False, warning=warning)
+            logger.log_result(summary | validation)
+        return summary | validation | stored
 
     with open_run(job, SharedOptions.of(config, job), plan.workload) as run:
-        return steps.learn(run, plan)[1]
+        _, summary = steps.learn(run, plan)
+        run.logger.log_result(summary)
+        return summary

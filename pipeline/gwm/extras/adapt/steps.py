@@ -90,7 +90,7 @@ def learn(
     last_step = num_photographs + (job.config.num_steps if plan.videos else 0)  # after the training's metrics
     if "motion_agreement" in validation:
         run.logger.log_metrics({"motion_agreement": validation["motion_agreement"]}, step=last_step)
-    stored = run.store_model(model, last_step)
+    stored = run.store_model(model, last_step, warning=validation.get("warning", ""))
     ownership.delete_temporary_files(url, ADAPTATION)
     summary = write_summary(
         job,

@@ -100,15 +100,19 @@ def distill(config: DistillConfig) -> dict[str, Any]:
         detector = Model.open(output)
         record = _validated_record(run, plan, detector, validation)
         run.logger.log_metrics(_metrics(record), step=record["steps"])
-        stored = run.store_model(detector, record["steps"], is_new=training is not None)
-    summary = write_summary(
-        plan.job,
-        counts={"done" if training else "skipped": 1},
-        seconds={"total": time.monotonic() - began_s},
-        **{**record, **_verdict(plan, record), **stored},
-    )
-    if config.report.num_samples:
-        write_distillation_report(output, plan.config.images, summary)
+        verdict = _verdict(plan, record)
+        stored = run.store_model(
+            detector, record["steps"], is_new=training is not None, warning=verdict.get("warning", "")
+        )
+        summary = write_summary(
+            plan.job,
+            counts={"done" if training else "skipped": 1},
+            seconds={"total": time.monotonic() - began_s},
+            **{**record, **verdict, **stored},
+        )
+        if config.report.num_samples:
+            write_distillation_report(output, plan.config.images, summary)
+        run.logger.log_result(summary)
     JobProgress(plan.job.command, output, unit="steps", total=record["steps"]).write_finished()
     return summary
 

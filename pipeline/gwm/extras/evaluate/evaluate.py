@@ -101,6 +101,7 @@ def evaluate(config: EvaluateConfig) -> dict[str, Any]:
             scores = score_summary(means, truth) | quality_correlation(table) | counts
             summary = running.write_summary({"done": len(scored)}, **scores, resized_masks=num_resized)
         write_evaluate_report(job.config, scored, table, summary, executor=running.executor)
+        run.logger.log_result(summary)
     return summary
 
 

@@ -8,8 +8,11 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import count
 from typing import Any, NamedTuple
+
+import numpy as np
 
 from gwm.common.console import Progress, say
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
@@ -21,6 +24,7 @@ from gwm.engine.stage import Stage
 from gwm.extras.evaluate.layouts import (
     AUTO,
     GroundTruth,
+    Layout,
     dataset_mean,
     fitting_layouts,
     found_layout,
@@ -34,12 +38,14 @@ from gwm.extras.evaluate.plan import FramesToScore, image_files, plan_scores
 from gwm.extras.evaluate.score_model import ModelScorer, ScoredFrame
 from gwm.extras.export.changes import without_log_messages
 from gwm.formats.comparison import suggested_threshold
+from gwm.formats.gain import gain_interval, gain_metrics
 from gwm.formats.model import builtin_segmenter
 from gwm.formats.objects import ObjectList
 from gwm.labels.truth.objects import ObjectTruth
 from gwm.labels.truth.pictures import image_at
 from gwm.report.page import Sample
 from gwm_model import ObjectFinder, Segmenter
+from gwm_model.detector.metrics import match_boxes
 from gwm_model.images import anchor_positions
 from gwm_model.inference.predictor import Predictor
 
@@ -64,7 +70,8 @@ class Validated(NamedTuple):
         by_model = self.scores.get("objects") or {
             name: {"j": self.scores[name]} for name in ("trained", "builtin")
         }
-        return {f"validation_{name}_{model}": own[name] for model, own in by_model.items() for name in own}
+        metrics = {f"validation_{name}_{model}": own[name] for model, own in by_model.items() for name in own}
+        return metrics | gain_metrics("validation", self.scores)
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,6 +139,9 @@ class ValidationImages:
     ) -> Validated:
         j = {name: defaultdict[str, list[float]](list) for name in finders}
         likeness, samples = list[float | None](), list[Sample]()
+        gains = defaultdict[tuple[str, str], list[float]](
+            list
+        )  # by sequence and, unless that is a video, by image
         for unit in self.planned:
             scored = [ModelScorer(self.config, finder).frames(unit) for finder in finders.values()]
             for number, of_models in enumerate(zip(*scored, strict=True)):
@@ -139,9 +149,25 @@ class ValidationImages:
                     j[name][unit.sequence].append(float(each.scores["j"]))
                     likeness += [each.prediction.object_score] if each.truth.any() else []
                     samples += [_sample(unit, number, each)] if each.prediction.instances is not None else []
+                gain = j["trained"][unit.sequence][-1] - j["builtin"][unit.sequence][-1]
+                gains[unit.sequence, "" if unit.is_video else unit.names[number]].append(gain)
                 progress.advance()
         means = {name: round(dataset_mean(truth.layout, own), 4) for name, own in j.items()}
-        return Validated({**means, "min_object_score": suggested_threshold(likeness)}, samples)
+        units = [(sequence, own) for (sequence, _), own in gains.items()]
+        interval = gain_interval(
+            means["trained"] - means["builtin"], units, partial(_mean_gain, truth.layout)
+        )
+        return Validated(
+            {**means, "gain_interval": interval, "min_object_score": suggested_threshold(likeness)}, samples
+        )
+
+
+def _mean_gain(layout: Layout, units: Sequence[tuple[str, Sequence[float]]]) -> float:
+    """Averages the gains in the frames of some videos or images, each with the name of its sequence, as J is."""
+    by_sequence = defaultdict[str, list[float]](list)
+    for sequence, gains in units:
+        by_sequence[sequence] += gains
+    return dataset_mean(layout, by_sequence)
 
 
 class ModelResults(NamedTuple):
@@ -275,9 +301,42 @@ def _score_objects(
     scored = {name: object_scores(own.images, with_masks=truth.has_masks) for name, own in results.items()}
     means = {name: own.rounded_means for name, own in scored.items()}
     scores: dict[str, Any] = {name: own["ap50"] for name, own in means.items()}
+    pairs = [
+        *zip(*(map(_Detections.of, results[name].images) for name in ("builtin", "trained")), strict=True)
+    ]
+    scores["gain_interval"] = gain_interval(scores["trained"] - scores["builtin"], pairs, _precision_gain)
     scores |= {**truth.summary(), "classes": scored["trained"].classes}
     shown = zip(results["trained"].images, truth.short_names(), scored["trained"].images, strict=True)
     return Validated(
         {**scores, "objects": means, "min_object_score": suggested_threshold(likeness)},
         [image.sample(name, counts["f1"]) for image, name, counts in shown],
     )
+
+
+class _Detections(NamedTuple):
+    """The objects that a model has found in an image, matched once with the true ones."""
+
+    scores: np.ndarray
+    is_right: np.ndarray
+    num_true: int
+
+    @staticmethod
+    def of(image: ComparedImage) -> "_Detections":
+        matches = match_boxes(image)
+        is_right = [match.true_index is not None for match in matches]
+        return _Detections(
+            np.array([match.score for match in matches]), np.array(is_right, bool), image.num_true
+        )
+
+
+def _precision_gain(pairs: Sequence[tuple[_Detections, _Detections]]) -> float:
+    builtin, trained = zip(*pairs, strict=True)
+    return _average_precision(trained) - _average_precision(builtin)
+
+
+def _average_precision(images: Sequence[_Detections]) -> float:
+    """Returns AP50 without COCO's interpolation. It varies as that does, and pycocotools would match all boxes anew."""
+    scores, is_right, num_true = zip(*images, strict=True)
+    ranked = np.concatenate(is_right)[np.argsort(-np.concatenate(scores), kind="stable")]
+    precisions = ranked.cumsum() / np.arange(1, len(ranked) + 1)
+    return float(precisions[ranked].sum() / max(1, sum(num_true)))

@@ -16,7 +16,8 @@ from gwm_model.config import CONFIG_FILE
 UUID = r"[0-9a-f]{8}-[0-9a-f]{4}-5[0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{12}"
 HASH = r"[0-9a-f]{12,64}"
 """Patterns for the names that gwm computes."""
-REPORTS = ("summary.json", "progress.json", "report.html")
+REPORT = "report.html"
+REPORTS = ("summary.json", "progress.json", REPORT)
 """The by-products of every command."""
 OWN_STORE = "mlflow.db"
 """The MLflow store of a job that was given none."""

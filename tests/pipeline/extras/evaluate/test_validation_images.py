@@ -11,9 +11,11 @@ from gwm.config import EvaluateConfig, ReportConfig
 from gwm.extras.evaluate import validation_images
 from gwm.extras.evaluate.evaluate import evaluate
 from gwm.extras.evaluate.layouts import LAYOUTS
-from gwm.extras.evaluate.validation_images import ValidationImages
+from gwm.extras.evaluate.objects.scores import ComparedImage
+from gwm.extras.evaluate.validation_images import ValidationImages, _average_precision, _Detections
 from gwm.formats.model import Model
 from gwm_model import ObjectFinder, Segmenter, save_segmenter
+from gwm_model.detector.metrics import ap50
 from tests.helpers.stages import moving_texture
 from tests.helpers.tiny_segmenter import tiny_segmenter
 
@@ -107,3 +109,21 @@ def test_a_model_that_needs_tiles_is_scored_with_them(
     scores = ValidationImages.open(str(data)).score(segmenter).scores
     assert tiled == [2] * 3 * summary["frames"]
     assert scores["trained"] == round(summary["j_mean"], 4)
+
+
+def test_the_interval_of_ap50_rests_on_nearly_the_same_precision() -> None:
+    random = np.random.default_rng(0)
+    true = [{"bbox": [20 * n, 0, 10, 10], "iscrowd": 0} for n in range(5)]
+
+    def found() -> list[dict[str, object]]:
+        shifts = random.uniform(0, 6, 5)
+        return [
+            {"bbox": [20 * n + by, 0, 10, 10], "score": random.random() - by / 6}
+            for n, by in enumerate(shifts)
+        ]
+
+    images = [
+        ComparedImage(url="", size_px=(10, 100), true=true, found=found(), has_confidences=True)
+        for _ in range(30)
+    ]
+    assert _average_precision([*map(_Detections.of, images)]) == pytest.approx(ap50(images), abs=0.02)

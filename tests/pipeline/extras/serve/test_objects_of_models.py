@@ -173,6 +173,7 @@ def test_evaluate_and_validation_score_a_model_alike(
     )
     scores = validated.scores
     assert scores["trained"] == 1 > scores["builtin"]
+    assert scores["gain_interval"] is None, "one image tells nothing of chance"
     for name in ("ap", "ap50", "f1"):
         assert validated.metrics[f"validation_{name}_trained"] == pytest.approx(summary[name], abs=1e-4)
     assert "AP50 on the validation images" in no_gain_warning(None, scores | {"builtin": 1.0})

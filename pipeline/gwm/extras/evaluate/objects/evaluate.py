@@ -97,6 +97,7 @@ def evaluate_objects(config: EvaluateConfig, truth: ObjectTruth) -> dict[str, An
             _write_report(job, compared, rows, summary, classes.names, running.executor)
         else:
             ownership.delete_file(job.output.url, NAME)  # an earlier evaluation's report
+        run.logger.log_result(summary)
     return summary
 
 
