@@ -126,6 +126,11 @@ def num_repeats_in_file(page: TiffPage) -> int:
     return max(0, page.parent.filehandle.size - page.dataoffsets[0]) // page.nbytes
 
 
+def num_imagej_frames(tiff: TiffFile) -> int:
+    """Returns the time points that an ImageJ stack states and has room for, without listing them; else 0."""
+    return min(int((tiff.imagej_metadata or {}).get("frames", 0)), num_repeats_in_file(tiff.pages.first))
+
+
 def is_followed_by_its_stack(first: TiffPage, num_images: int) -> bool:
     """Whether the pixels of the other images lie right behind those of the first page, with nothing between them."""
     start = first.dataoffsets[0]

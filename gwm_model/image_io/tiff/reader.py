@@ -8,6 +8,7 @@ from typing import IO
 from gwm_model.image_io.tiff.axes import CHANNELS, SAMPLES, as_option
 from gwm_model.image_io.tiff.layout import Frame, TiffLayout, read_layout
 from gwm_model.image_io.tiff.opacity import Verdict, judge
+from gwm_model.image_io.tiff.pages import num_imagej_frames
 from gwm_model.image_io.tiff.pixels import TiffFrame, TiffFrameReader
 from gwm_model.image_io.tiff.stream import TiffError, TiffStream
 from gwm_model.image_io.tiff.times import Seconds, stated_times_s
@@ -49,6 +50,11 @@ class TiffReader:
         note = note.format(samples=samples, channels=samples.replace(SAMPLES, CHANNELS))
         frames = layout.frames if verdict.is_opacity else [_without_opacity(frame) for frame in layout.frames]
         return replace(layout, frames=frames, notes=[*layout.notes, note])
+
+    def num_imagej_frames(self) -> int:
+        """Returns the number of time points, if an ImageJ stack states it, and else 0. `layout` lists each of them."""
+        with self._stream.parsing():
+            return num_imagej_frames(self._tiff)
 
     def times_s(self, num_frames: int) -> Seconds | None:
         """Returns the times that the file states for the frames of `layout`, from 0 on; None if it states none."""

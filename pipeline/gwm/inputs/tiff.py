@@ -6,9 +6,10 @@ from typing import BinaryIO
 
 from tifffile import TiffFile
 
+from gwm.common.limits import MAX_VIDEO_FRAMES
 from gwm_model.image_io.decoding import TIFF_MARK
 from gwm_model.image_io.tiff.layout import may_have_rows_as_pages, names_axes, read_layout
-from gwm_model.image_io.tiff.pages import find_pictures, num_repeats_in_file
+from gwm_model.image_io.tiff.pages import find_pictures, num_imagej_frames, num_repeats_in_file
 from gwm_model.image_io.tiff.stream import TiffError, TiffStream
 
 MAX_TAG_BYTES = 2**23
@@ -28,7 +29,8 @@ def is_stack(file: BinaryIO, axes: str | None = None) -> bool:
     if (answer := is_stack_at_a_glance(file, axes)) is not None:
         return answer
     with suppress(TiffError), opened_tiff(file) as tiff:
-        return len(read_layout(tiff, axes).frames) > 1
+        is_long = not axes and num_imagej_frames(tiff) > MAX_VIDEO_FRAMES  # its layout would fill the memory
+        return is_long or len(read_layout(tiff, axes).frames) > 1
     return False
 
 

@@ -13,7 +13,7 @@ from gwm.common.errors import UnitError
 from gwm.inputs.files import shown
 from gwm.inputs.image_files import max_pixels_here, tiff_axes_here
 from gwm.inputs.sandbox import allow_more_time
-from gwm.media.ffmpeg.index import SLOWEST_BYTES_PER_S, VideoIndex, numbered
+from gwm.media.ffmpeg.index import SLOWEST_BYTES_PER_S, VideoIndex, check_num_frames, numbered
 from gwm.media.video_levels import frame_range, sampled_levels
 from gwm_model.image_io.decoding import UnreadableImageError, tiff_errors, tiff_original
 from gwm_model.image_io.tiff.layout import Frame, TiffLayout
@@ -36,6 +36,7 @@ class Stack:
         """Finds the frames, and allows the time that reading the whole file may take."""
         allow_more_time(self._file.seek(0, os.SEEK_END) / SLOWEST_BYTES_PER_S)
         with self._errors():
+            check_num_frames(self._name, self._reader.num_imagej_frames())
             return self._reader.layout(tiff_axes_here())
 
     def index(self) -> VideoIndex:

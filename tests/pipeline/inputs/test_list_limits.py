@@ -11,12 +11,11 @@ import pyarrow.parquet as pq
 import pytest
 
 from gwm.common.limits import MAX_PARQUET_PICTURES
+from tests.helpers.caps import set_caps
 from tests.helpers.input_files import put
 
-CAPPED = """
-import resource, sys
-resource.setrlimit(resource.RLIMIT_DATA, (2 * 10**9, resource.RLIM_INFINITY))
-resource.setrlimit(resource.RLIMIT_CPU, (10, resource.RLIM_INFINITY))
+LISTING = """
+import sys
 from gwm.common.errors import GwmError, UnitError
 from gwm.inputs.files import read_contents
 from gwm.inputs.sources import find_images
@@ -55,4 +54,5 @@ def test_the_refusal_names_the_limit(
     name: str, content: Callable[[], str | bytes], limit: str, tmp_path: Path
 ) -> None:
     put(tmp_path, {name: content()})
-    assert limit in subprocess.check_output([sys.executable, "-c", CAPPED, tmp_path / name], text=True)
+    command = [sys.executable, "-c", LISTING, tmp_path / name]
+    assert limit in subprocess.check_output(command, preexec_fn=set_caps, text=True)

@@ -1,13 +1,12 @@
-"""A label file, a region, a model, a pattern or a path past its limit gets a clear refusal from a small process."""
+"""Labels, examples, a region, a model, a pattern or a path past a limit get a clear refusal from a small process."""
 
 import json
 import os
-import resource
 import shutil
 import subprocess
-import sys
 import zipfile
 from collections.abc import Callable
+from itertools import product
 from pathlib import Path
 
 import cv2
@@ -17,36 +16,14 @@ import pytest
 
 from gwm.common import limits
 from tests.helpers.annotated_images import write
+from tests.helpers.caps import capped
+from tests.helpers.input_files import put
 
 pytestmark = pytest.mark.slow
 
-MAX_MEMORY_BYTES, MAX_CPU_S = 2 * 10**9, 10
-WITHOUT_RAY = (
-    "import sys; sys.modules['ray'] = None; from gwm.cli.main import main; sys.exit(main(sys.argv[1:]))"
-)
 IMAGE = cv2.imencode(".png", np.zeros((48, 64, 3), np.uint8))[1].tobytes()
 MANY = limits.MAX_OBJECTS_PER_IMAGE + 1
 CORNERS = [5, 6] * (limits.MAX_CORNERS + 1)
-
-
-def capped(folder: Path, *arguments: str) -> tuple[int, str]:
-    """Runs gwm in a folder, with little memory and time. Returns its exit code, and what it has said."""
-
-    def set_caps() -> None:
-        resource.setrlimit(resource.RLIMIT_DATA, (MAX_MEMORY_BYTES, resource.RLIM_INFINITY))
-        resource.setrlimit(resource.RLIMIT_CPU, (MAX_CPU_S, resource.RLIM_INFINITY))
-
-    done = subprocess.run(
-        [sys.executable, "-c", WITHOUT_RAY, *arguments],
-        cwd=folder,
-        env=os.environ | {"OMP_NUM_THREADS": "1"},
-        preexec_fn=set_caps,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert "unexpected" not in done.stderr
-    return done.returncode, done.stderr
 
 
 def coco(*annotations: dict[str, object], height: int = 48) -> str:
@@ -110,6 +87,58 @@ def test_a_region_past_a_limit(corners: str, limit: str, tiny_model: str, tmp_pa
     code, said = capped(tmp_path, "segment", "a.png", "masks", f"model={tiny_model}", "decode.roi=roi.txt")
     assert code == 1
     assert limit in said
+
+
+def test_a_region_file_past_its_size(tiny_model: str, tmp_path: Path) -> None:
+    put(tmp_path, {"roi.txt": "5,6,50,40", "a.png": IMAGE})
+    os.truncate(tmp_path / "roi.txt", limits.MAX_TEXT_LABELS_BYTES + 1)
+    code, said = capped(tmp_path, "segment", "a.png", "masks", f"model={tiny_model}", "decode.roi=roi.txt")
+    assert code == 1
+    assert "larger than the 64 MiB" in said
+
+
+def many_examples(shape: dict[str, object], *, num_images: int = 1, num_classes: int = 1) -> str:
+    """A COCO file in which each image has an object of each class."""
+    images = [{"id": at, "file_name": f"{at}.png", "height": 48, "width": 64} for at in range(num_images)]
+    categories = [{"id": at, "name": f"class {at}"} for at in range(num_classes)]
+    annotations = [
+        {"image_id": image["id"], "category_id": category["id"], **shape}
+        for image, category in product(images, categories)
+    ]
+    return json.dumps({"images": images, "categories": categories, "annotations": annotations})
+
+
+@pytest.mark.parametrize(
+    ("command", "examples", "limit"),
+    [
+        ("adapt", "masks", "more than the 200 masks"),
+        ("adapt", "outlines.json", "and gwm takes up to 200"),
+        ("adapt", "boxes.json", "201 labelled images, and gwm takes up to 200"),
+        ("distill", "classes.json", "201 classes, and gwm distill tells up to 200 apart"),
+    ],
+)
+def test_examples_past_a_limit(command: str, examples: str, limit: str, tmp_path: Path) -> None:
+    count, box = limits.MAX_EXAMPLES + 1, {"bbox": [5, 5, 20, 20]}
+    put(tmp_path, {f"photos/{at}.png": IMAGE for at in range(count)})
+    files = {
+        "outlines.json": many_examples({"segmentation": [[5, 5, 30, 5, 30, 30]]}, num_images=count),
+        "boxes.json": many_examples(box, num_images=count),
+        "classes.json": many_examples(box, num_classes=limits.MAX_CLASSES + 1),
+    }
+    write(tmp_path, files | {f"masks/{at}.png": 255 * np.tri(48, 64, dtype=np.uint8) for at in range(count)})
+    code, said = capped(tmp_path, command, "photos", "model", f"examples={examples}", "frames=false")
+    assert code == 1
+    assert limit in said
+
+
+def test_a_zipped_prediction_past_its_size(tmp_path: Path) -> None:
+    put(tmp_path, {"truth/images/a.png": IMAGE})
+    write(tmp_path, {"truth/masks/a.png": 255 * np.tri(48, 64, dtype=np.uint8)})
+    with zipfile.ZipFile(tmp_path / "masks.zip", "w", zipfile.ZIP_DEFLATED) as archive:
+        archive.writestr("a.png", bytes(limits.MAX_ZIPPED_MASK_BYTES + 1))
+    code, said = capped(tmp_path, "evaluate", "masks.zip", "truth", "output=scores")
+    assert code == 1
+    assert "unpacks to more than the 64 MiB" in said
 
 
 @pytest.mark.parametrize(

@@ -128,8 +128,10 @@ class _Part(NamedTuple):
 async def _parts(request: web.Request, max_bytes: int) -> list[_Part]:
     parts, form = list[_Part](), await request.multipart()
     while (part := await form.next()) is not None:
-        if not isinstance(part, BodyPartReader) or len(parts) == MAX_FORM_PARTS:
-            raise ValueError("it has a form in a form, or too many parts")
+        if not isinstance(part, BodyPartReader):
+            raise ValueError("it has a form in a form")  # noqa: TRY004  the sender's fault, and no bug
+        if len(parts) == MAX_FORM_PARTS:
+            raise GwmError(f"A form may have at most {MAX_FORM_PARTS} parts.")
         content = bytearray()
         while piece := await part.read_chunk():
             content += piece

@@ -187,12 +187,17 @@ def kept_frames(pts_s: npt.NDArray[np.float64], *, stride: int, fps: float | Non
     return np.flatnonzero(np.diff(tick, prepend=tick[0] - 1)).astype(np.int64)
 
 
-def check_limits(name: str, num_frames: int, height_px: int, width_px: int) -> None:
-    """Raises UnitError if a video is too long or too thin."""
+def check_num_frames(name: str, num_frames: int) -> None:
+    """Raises UnitError if a video is too long."""
     if num_frames > MAX_VIDEO_FRAMES:
         raise UnitError(
             f"{name} has {num_frames:,} frames, and gwm reads at most {MAX_VIDEO_FRAMES:,}: split it"
         )
+
+
+def check_limits(name: str, num_frames: int, height_px: int, width_px: int) -> None:
+    """Raises UnitError if a video is too long or too thin."""
+    check_num_frames(name, num_frames)
     if max(height_px, width_px) > MAX_VIDEO_ASPECT * min(height_px, width_px):
         raise UnitError(
             f"{name} has frames of {width_px} x {height_px} pixels, and a video's side may be at most "
