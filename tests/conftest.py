@@ -86,7 +86,11 @@ def pretend_cpu(precision: str) -> None:
     """Makes torch report the CPU features for which `auto` chooses this precision."""
     import torch
 
-    deciding = {feature for features in CPU_FEATURES.values() for feature in features} | {"avx_vnni", "sse4a"}
+    deciding = {feature for features in CPU_FEATURES.values() for feature in features} | {
+        "avx_vnni",
+        "sse4a",
+        "avx512_bf16",
+    }
     features = {**torch.cpu.get_capabilities(), **dict.fromkeys(deciding, False)}
     features |= dict.fromkeys(CPU_FEATURES[precision], True)
     torch.cpu.get_capabilities = lambda: features

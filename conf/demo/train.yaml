@@ -5,6 +5,5 @@ segmenter:
 num_steps: 150
 optimizer:
   warmup_steps: 30
-int8_features: true
 instance_steps: 0
 log_every_steps: 10

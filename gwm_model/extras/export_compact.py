@@ -90,7 +90,8 @@ def onnx_network_file(finder: CompactPredictor) -> bytes:
 
     The maps are the `distances` of `Cells`, their calibrated `confidences`, and their `class_logits`.
     """
-    from gwm_model.detector.compact.onnx_network import GraphWriter, write_network
+    from gwm_model.detector.compact.onnx_network import write_network
+    from gwm_model.networks.onnx_graph import GraphWriter
 
     network = finder.detector.network.fused()
     graph = GraphWriter()

@@ -36,7 +36,7 @@ from gwm_model.inference.video_decision import FrameFlow, VideoDecision
 from gwm_model.memory import in_halves
 from gwm_model.networks.appearance import Appearance
 from gwm_model.networks.backbone import Backbone
-from gwm_model.networks.precision import autocast, inference_precision, int8_obstacle, mixed_int8
+from gwm_model.networks.precision import autocast, inference_precision, int8_obstacle
 from gwm_model.networks.segmenter import Segmenter
 
 
@@ -192,13 +192,12 @@ class RegionPredictor(VideoPredictor):
     ) -> list[Tensor]:
         """Returns one batch's region probabilities, the features for merging them, and optionally all feature maps."""
         precision = self.resolved_precision
-        is_mixed = self.precision == "auto" and precision == "int8"
 
         @torch.inference_mode()
         def forward(images: UInt8[Tensor, "b 3 H W"]) -> list[Tensor]:
             # Another memory order would change the rounding.
             pixels = images.to(self.device).clone(memory_format=torch.contiguous_format)
-            with mixed_int8() if is_mixed else autocast(self.device, precision):
+            with autocast(self.device, precision):
                 logits, maps = self.segmenter.forward_scales(pixels, self.input_scales, still=still)
                 if self.merger is not None and self.merges_regions(still=still):
                     features = self._merger_features(self.merger, pixels)

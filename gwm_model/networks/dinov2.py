@@ -4,7 +4,8 @@ It is the network of nearly every model, and to import timm for it takes longer 
 reference in the tests.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -12,7 +13,8 @@ from jaxtyping import Float
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from gwm_model.networks.int8 import QuantizableLinear, is_mixed, version_of
+from gwm_model.networks.attention import self_attention
+from gwm_model.networks.int8 import computes_in_int8, version_of
 from gwm_model.networks.weights import renamed
 
 PATCH_PX = 14
@@ -66,37 +68,24 @@ class Attention(nn.Module):
     def __init__(self, size: Size):
         super().__init__()
         self.num_heads = size.num_heads
-        self.qkv = QuantizableLinear(size.channels, 3 * size.channels)
-        self.proj = QuantizableLinear(size.channels, size.channels)
-
-    def forward(self, x: Float[Tensor, "B N C"]) -> Float[Tensor, "B N C"]:
-        """Applies attention to the tokens."""
-        return self.after_projection(self.qkv(x))
+        self.qkv = nn.Linear(size.channels, 3 * size.channels)
+        self.proj = nn.Linear(size.channels, size.channels)
 
     def after_projection(self, qkv: Float[Tensor, "B N D"]) -> Float[Tensor, "B N C"]:
         """Applies attention, given the tokens' concatenated queries, keys and values."""
-        queries, keys, values = torch.unflatten(qkv, 2, (3, self.num_heads, -1)).permute(2, 0, 3, 1, 4)
-        attend = _head_by_head if is_mixed() else F.scaled_dot_product_attention
-        mixed: Tensor = self.proj(attend(queries, keys, values).transpose(1, 2).flatten(2))
+        mixed: Tensor = self.proj(self_attention(qkv, self.num_heads))
         return mixed
-
-
-def _head_by_head(*parts: Float[Tensor, "B H N D"]) -> Float[Tensor, "B H N D"]:
-    """Computes attention one head at a time in bfloat16, for which torch's fused kernel is slow without AMX."""
-    queries, keys, values = (each.bfloat16().flatten(0, 1) for each in parts)
-    heads = zip(queries * queries.shape[-1] ** -0.5, keys, values, strict=True)
-    return torch.stack([(q @ k.T).softmax(-1) @ v for q, k, v in heads]).view(parts[0].shape)
 
 
 class TransformerBlock(nn.Module):
     """A transformer block with LayerScale."""
 
-    def __init__(self, size: Size, mlp_layer: type[nn.Linear] = QuantizableLinear):
+    def __init__(self, size: Size):
         super().__init__()
         width = size.channels
         self.norm1, self.norm2 = nn.LayerNorm(width, eps=1e-6), nn.LayerNorm(width, eps=1e-6)
         self.attn = Attention(size)
-        self.mlp = nn.ModuleDict({"fc1": mlp_layer(width, 4 * width), "fc2": mlp_layer(4 * width, width)})
+        self.mlp = nn.ModuleDict({"fc1": nn.Linear(width, 4 * width), "fc2": nn.Linear(4 * width, width)})
         self.ls1, self.ls2 = (nn.ParameterDict({"gamma": nn.Parameter(torch.ones(width))}) for _ in range(2))
 
     def forward(self, x: Float[Tensor, "B N C"]) -> Float[Tensor, "B N C"]:
@@ -107,9 +96,9 @@ class TransformerBlock(nn.Module):
         self, x: Float[Tensor, "B N C"], qkv: Float[Tensor, "B N D"]
     ) -> Float[Tensor, "B N C"]:
         """Applies the block to tokens whose queries, keys and values are already computed."""
-        x = x + self.attn.after_projection(qkv) * self.ls1["gamma"]
-        changed: Tensor = x + self.mlp["fc2"](F.gelu(self.mlp["fc1"](self.norm2(x)))) * self.ls2["gamma"]
-        return changed
+        x = torch.addcmul(x, self.attn.after_projection(qkv), self.ls1["gamma"])
+        hidden = F.gelu(self.mlp["fc1"](self.norm2(x)))
+        return torch.addcmul(x, self.mlp["fc2"](hidden), self.ls2["gamma"])
 
 
 def up_to_keys(block: Any) -> nn.Module:
@@ -126,10 +115,7 @@ class DinoV2(nn.Module):
         self.patch_embed = nn.ModuleDict({"proj": nn.Conv2d(3, size.channels, PATCH_PX, stride=PATCH_PX)})
         self.cls_token = nn.Parameter(torch.zeros(1, 1, size.channels))
         self.pos_embed = nn.Parameter(torch.zeros(1, 1 + TRAINED_GRID**2, size.channels))
-        # The first MLP is never quantised: alone it would cause more error than all other layers together.
-        self.blocks = nn.ModuleList(
-            TransformerBlock(size, QuantizableLinear if number else nn.Linear) for number in range(num_blocks)
-        )
+        self.blocks = nn.ModuleList(TransformerBlock(size) for _ in range(num_blocks))
         self.norm = nn.LayerNorm(size.channels, eps=1e-6)
         self._last_positions: tuple[object, Tensor] | None = None
 
@@ -137,26 +123,49 @@ class DinoV2(nn.Module):
         self, images: Float[Tensor, "B 3 H W"], after: tuple[int, ...]
     ) -> list[Float[Tensor, "B N C"]]:
         """Returns the layer-normalised patch tokens of the blocks listed in `after`, from shallow to deep."""
-        x = self._embedded(images)
-        outputs = []
-        for number, block in enumerate(self.blocks):
-            x = block(x)
-            if number in after:
-                outputs.append(self.norm(x)[:, 1:])
-        return outputs
+        return [tokens[:, 1:] for tokens in self._run(self._outputs, images, after)]
 
     def keys(self, images: Float[Tensor, "B 3 H W"], blocks: tuple[int, ...]) -> list[Float[Tensor, "B N C"]]:
         """Returns the patches' attention keys in these blocks, in the given order and with the heads concatenated."""
-        x = self._embedded(images)
-        keys = {}
+        projections = dict(zip(sorted({*blocks}), self._run(self._projections, images, blocks), strict=True))
+        keys = slice(self.embed_dim, 2 * self.embed_dim)
+        return [projections[number][:, 1:, keys].contiguous() for number in blocks]
+
+    def _run(
+        self, features: Callable[..., list[Tensor]], images: Float[Tensor, "B 3 H W"], blocks: tuple[int, ...]
+    ) -> list[Tensor]:
+        """Embeds the images, and computes the `features` of these blocks, inside `int8_products` in int8."""
+        tokens = self._embedded(images)
+        if torch.compiler.is_compiling() or not computes_in_int8():
+            return features(tokens, blocks)
+        from gwm_model.networks.int8_graph import in_int8
+
+        # Quantised, the first MLP alone would cause more error than all other layers together.
+        exact = getattr(self.blocks[0], "mlp", nn.Identity())
+        return in_int8(self, (features.__name__, blocks), partial(features, blocks=blocks), tokens, exact)
+
+    def _outputs(self, x: Float[Tensor, "B N C"], blocks: tuple[int, ...]) -> list[Float[Tensor, "B N C"]]:
+        """Returns the layer-normalised tokens after these blocks, from shallow to deep."""
+        outputs = []
+        for number, block in enumerate(self.blocks):
+            x = block(x)
+            if number in blocks:
+                outputs.append(self.norm(x))
+        return outputs
+
+    def _projections(
+        self, x: Float[Tensor, "B N C"], blocks: tuple[int, ...]
+    ) -> list[Float[Tensor, "B N D"]]:
+        """Returns the concatenated queries, keys and values in these blocks, from shallow to deep."""
+        projections = []
         block: Any
         for number, block in enumerate(self.blocks):
             qkv = block.attn.qkv(block.norm1(x))
             if number in blocks:
-                keys[number] = qkv[:, 1:, self.embed_dim : 2 * self.embed_dim].contiguous()
+                projections.append(qkv)
             if number < max(blocks):
                 x = block.after_projection(x, qkv)
-        return [keys[number] for number in blocks]
+        return projections
 
     def end_with_keys(self) -> None:
         """Removes the layers after the last block's keys. Only `keys` works then."""

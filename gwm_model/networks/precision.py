@@ -2,29 +2,35 @@
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
+from importlib.util import find_spec
 from typing import Literal
 
 import torch
 from torch import nn
 
 from gwm_model.config import InferencePrecision, Precision
-from gwm_model.networks.int8 import QuantizableLinear, int8_products, int8_works
+from gwm_model.networks.dinov2 import DinoV2
+from gwm_model.networks.int8 import int8_products
 
 FAST_IN_INT8 = (("avx512_vnni",), ("avx_vnni",), ("avx2", "sse4a"))
-"""CPU features with which int8 is clearly faster than float32: VNNI, or AVX2 by AMD (which alone has SSE4a)."""
+"""CPU features with which int8 is clearly faster than float32: VNNI, or AVX2 by AMD (which alone has SSE4a).
+
+CPUs with AMX take bfloat16 instead, which is more exact."""
+FAST_IN_BFLOAT16 = ("amx_bf16", "avx512_bf16")
+"""CPU features with which bfloat16 is faster than float32: Intel's AMX, or AVX-512 as in AMD's CPUs since Zen 4."""
 
 
 def precision_on(device: torch.device | str, precision: Precision) -> Literal["float32", "bfloat16"]:
     """Resolves `auto` to a floating-point precision: bfloat16 where the hardware is faster with it, else float32.
 
-    bfloat16 is faster on GPUs that support it, and on CPUs with AMX. On other CPUs it is slower than float32.
+    That is on GPUs that support it, and on CPUs with instructions for it. Other CPUs emulate it slowly.
     """
     if precision != "auto":
         return precision
     kind = torch.device(device).type
     if kind == "cuda":
         return "bfloat16" if torch.cuda.is_bf16_supported(including_emulation=False) else "float32"
-    return "bfloat16" if kind == "cpu" and _cpu_has("amx_bf16") else "float32"
+    return "bfloat16" if kind == "cpu" and any(map(_cpu_has, FAST_IN_BFLOAT16)) else "float32"
 
 
 def inference_precision(
@@ -35,33 +41,34 @@ def inference_precision(
         if obstacle := int8_obstacle(network, device):
             raise ValueError(obstacle)
         return precision
-    floating = precision_on(device, precision)
-    is_faster = floating == "float32" and any(_cpu_has(*features) for features in FAST_IN_INT8)
-    return "int8" if precision == "auto" and is_faster and not int8_obstacle(network, device) else floating
+    is_faster = any(_cpu_has(*features) for features in FAST_IN_INT8) and not _cpu_has("amx_bf16")
+    if precision == "auto" and is_faster and not int8_obstacle(network, device):
+        return "int8"
+    return precision_on(device, precision)
 
 
 def int8_obstacle(network: nn.Module, device: torch.device | str) -> str | None:
     """Returns an error message that says why a network cannot run in int8 on a device, or None if it can."""
     if torch.device(device).type != "cpu":
         return "precision=int8 is for CPUs: add device=cpu, or leave precision out."
-    if not any(isinstance(module, QuantizableLinear) for module in network.modules()):
+    if not any(isinstance(module, DinoV2) for module in network.modules()):
         return "precision=int8 needs a model with a plain DINOv2 backbone, as the default is: leave precision out."
-    if not int8_works():
-        return f"torch {torch.__version__} has no int8 kernels that work on this CPU: leave precision out."
+    if find_spec("onnxruntime") is None:
+        return "precision=int8 needs ONNX Runtime: pip install onnxruntime, or leave precision out."
     return None
 
 
 def autocast(device: torch.device, precision: InferencePrecision) -> AbstractContextManager[object]:
     """Returns a context manager in which a network on the device computes with this precision."""
     if precision == "int8":
-        return int8_products()
+        return _mixed_int8()
     return torch.autocast(device.type, torch.bfloat16, enabled=precision_on(device, precision) == "bfloat16")
 
 
 @contextmanager
-def mixed_int8() -> Iterator[None]:
-    """Runs linear layers in int8, and all other products in bfloat16 if the CPU supports it (AMD since Zen 4)."""
-    with int8_products(), torch.autocast("cpu", torch.bfloat16, enabled=_cpu_has("avx512_bf16")):
+def _mixed_int8() -> Iterator[None]:
+    """Runs DINOv2's blocks in int8, and all other layers in bfloat16 if the CPU is faster with it."""
+    with int8_products(), autocast(torch.device("cpu"), "auto"):
         yield
 
 

@@ -67,7 +67,7 @@ def features_of(backbone: Backbone) -> object:
     """All that decides a frozen backbone's features."""
     config, precision = (
         backbone.config,
-        (int8._is_enabled.get(), torch.is_autocast_enabled(backbone.mean.device.type)),
+        (int8.computes_in_int8(), torch.is_autocast_enabled(backbone.mean.device.type)),
     )
     return weights_digest(backbone), config.blocks, config.features, config.patch_stride_px, precision
 

@@ -400,9 +400,9 @@ class TrainConfig:
     batch_size: int = 8
     """Global batch: divided over the workers."""
     precision: Precision = "auto"
-    """The network's precision: auto is bfloat16 on GPUs. CPUs train in float32, and with AMX pass only a frozen
-    backbone in bfloat16. The objective is always float32."""
-    int8_features: bool = False
+    """The network's precision: auto is bfloat16 on GPUs. CPUs train in float32, and pass only a frozen
+    backbone in a lower precision. The objective is always float32."""
+    int8_features: bool = True
     """With precision=auto, a frozen backbone computes in int8 where that is faster, as in gwm segment."""
     seed: int = 0
     num_workers: int = 1

@@ -55,7 +55,7 @@ def _is_frozen_on_cpu(network: DinoV2, images: Tensor) -> bool:
 
 
 def _arithmetic() -> tuple[bool, bool, int]:
-    return int8._is_enabled.get(), torch.is_autocast_enabled("cpu"), torch.get_num_threads()
+    return int8.computes_in_int8(), torch.is_autocast_enabled("cpu"), torch.get_num_threads()
 
 
 def _identity(network: DinoV2) -> int:

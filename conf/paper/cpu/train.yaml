@@ -9,4 +9,3 @@ objective:
   pseudo_label_weight: 0
   appearance_weight: 0
   self_training_weight: 0
-int8_features: true

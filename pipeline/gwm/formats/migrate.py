@@ -72,6 +72,8 @@ PROGRESS_FILES = re.compile(r"progress(?:-(\d+)-of-(\d+))?\.json")
 
 def migrated(record: dict[str, Any], output: str) -> dict[str, Any]:
     """Returns the content of an output's dataset.json with today's keys."""
+    if record.get("kind") == "model" and isinstance(options := record.get("config"), dict):
+        record = record | {"config": {key: options[key] for key in options if key != "int8_features"}}
     if record.get("schema_version") not in VERSIONS_WITH_FLAGS:
         return record
     today = {key: record[key] for key in KEYS if key in record}

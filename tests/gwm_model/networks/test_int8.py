@@ -1,9 +1,7 @@
 """int8 against float32, and when `auto` takes it."""
 
 import copy
-import os
-import subprocess
-import sys
+import pickle
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -11,44 +9,71 @@ from typing import Any
 import cv2
 import pytest
 import torch
+from torch import nn
 
 from gwm_model import load_object_finder
 from gwm_model.config import InferencePrecision, RefineConfig
 from gwm_model.images import encode_downscaled
-from gwm_model.networks.int8 import QuantizableLinear, int8_products
+from gwm_model.networks import int8_graph
+from gwm_model.networks.dinov2 import DinoV2, Size
+from gwm_model.networks.int8 import int8_products
 from gwm_model.networks.precision import inference_precision
 
-pytestmark = pytest.mark.skipif(not torch.backends.mkldnn.is_available(), reason="torch has no oneDNN")
+TINY = Size(channels=64, num_blocks=3, num_heads=2, repository="none")
 
 
-@torch.no_grad()
-def test_a_layer_is_close_to_float32_whatever_the_scale_of_other_tokens() -> None:
-    layer, x = QuantizableLinear(384, 96), torch.randn(2, 50, 384)
-    x[0, 0] *= 1e4
-    x[0, 1], x[0, 2] = 0.0, 3.0
-    for _ in range(2):
-        exact = layer(x)
+def tiny_network() -> DinoV2:
+    """Returns a random DINOv2 whose layer norms and scales differ from 1 and 0."""
+    network = DinoV2(TINY, TINY.num_blocks).requires_grad_(False)
+    for weight in network.parameters():
+        if weight.ndim == 1:
+            weight.add_(0.2 * torch.randn_like(weight))
+    return network
+
+
+@pytest.mark.parametrize("level", [None, int8_graph.SEVEN_BITS])
+@pytest.mark.parametrize("features", [DinoV2.forward, DinoV2.keys])
+def test_features_are_close_to_float32_also_after_the_weights_change(
+    features: Any, level: int | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if level:
+        monkeypatch.setattr(int8_graph, "largest_level", lambda: level)
+    network = tiny_network()
+    for size in ((42, 70), (56, 28)):
+        images = torch.randn(2, 3, *size)
+        exact = torch.stack(features(network, images, (1, 2)))
         with int8_products():
-            rounded = layer(x)
-        assert 0 < ((rounded - exact).norm(dim=2) / exact.norm(dim=2)).max() < 0.02
-        assert torch.equal(copy.deepcopy(layer)(x), exact)
-        layer.weight.neg_()  # as training changes it
+            rounded = torch.stack(features(network, images, (1, 2)))
+        assert 0 < ((rounded - exact).norm(dim=3) / exact.norm(dim=3)).max() < 0.05
+        network.get_parameter("blocks.1.attn.qkv.weight").neg_()  # as training changes it
 
 
-@pytest.mark.variant
-def test_the_largest_products_do_not_overflow_without_vnni() -> None:
-    """With weights of 8 bits they would, and the self-check notices that."""
-    if not torch.cpu.get_capabilities().get("avx2"):
-        pytest.skip("needs an x86 CPU")
-    program = """
-from gwm_model.networks import int8
-assert int8.int8_works()
-int8.MAX_WEIGHT = 127
-assert not int8.int8_works.__wrapped__()
-"""
-    subprocess.run(
-        [sys.executable, "-c", program], env=os.environ | {"ONEDNN_MAX_CPU_ISA": "AVX2"}, check=True
-    )
+def test_an_image_does_not_depend_on_its_batch_and_the_network_can_still_be_copied() -> None:
+    network, images = tiny_network(), torch.randn(2, 3, 42, 70)
+    tokens = network._embedded(images)
+    tokens[0] *= 1e4
+
+    def last_of(network: DinoV2, tokens: torch.Tensor) -> torch.Tensor:
+        (output,) = int8_graph.in_int8(
+            network, "", lambda x: network._outputs(x, (2,)), tokens, nn.Identity()
+        )
+        return output[-1]
+
+    together = last_of(network, tokens)
+    for other in (network, copy.deepcopy(network), pickle.loads(pickle.dumps(network))):
+        assert torch.equal(last_of(other, tokens[1:]), together)
+
+
+def test_the_largest_products_do_not_overflow_on_this_cpu() -> None:
+    layer, tokens = nn.Linear(1536, 64).requires_grad_(False), torch.ones(1, 64, 1536)
+    layer.weight.fill_(1.0)
+    (output,) = int8_graph.in_int8(layer, "", lambda x: [layer(x)], tokens, nn.Identity())
+    torch.testing.assert_close(output, layer(tokens), rtol=1e-4, atol=0)
+
+
+def test_a_layer_without_an_operator_is_not_left_out_in_silence() -> None:
+    with pytest.raises(TypeError, match="tanh has no ONNX operator"):
+        int8_graph.in_int8(nn.Identity(), "", lambda x: [x.tanh()], torch.ones(1, 2, 8), nn.Identity())
 
 
 @pytest.mark.parametrize(
@@ -57,16 +82,17 @@ assert not int8.int8_works.__wrapped__()
         ("avx512_vnni", "int8"),
         ("avx_vnni", "int8"),
         ("avx2 sse4a", "int8"),
+        ("avx512_vnni avx512_bf16", "int8"),
         ("avx2", "float32"),
         ("avx512_vnni amx_bf16", "bfloat16"),
     ],
 )
 def test_auto_follows_the_cpu(features: str, expected: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: dict.fromkeys(features.split(), True))
-    assert inference_precision(QuantizableLinear(8, 8), torch.device("cpu"), "auto") == expected
+    assert inference_precision(tiny_network(), torch.device("cpu"), "auto") == expected
     assert inference_precision(torch.nn.Linear(8, 8), torch.device("cpu"), "auto") != "int8"
     with pytest.raises(ValueError, match="add device=cpu"):
-        inference_precision(QuantizableLinear(8, 8), torch.device("cuda"), "int8")
+        inference_precision(tiny_network(), torch.device("cuda"), "int8")
 
 
 @pytest.mark.slow
@@ -94,7 +120,7 @@ def test_masks_are_near_float32_and_depend_on_neither_batch_nor_threads(
 
 @pytest.mark.variant
 @pytest.mark.parametrize("method", ["decoder", "guided_filter"])
-def test_auto_adds_bfloat16_to_int8(
+def test_int8_with_heads_in_bfloat16_is_near_float32(
     method: Any, photo_model: str, test_data: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {"avx512_vnni": True, "avx512_bf16": True})
@@ -105,5 +131,4 @@ def test_auto_adds_bfloat16_to_int8(
         return replace(finder, precision=precision).predict([image])[0].regions
 
     mixed, exact = regions("auto"), regions("float32")
-    assert not torch.equal(mixed, regions("int8"))
-    assert (mixed - exact).abs().mean() < 0.01
+    assert 0 < (mixed - exact).abs().mean() < 0.01

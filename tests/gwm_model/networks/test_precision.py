@@ -23,9 +23,14 @@ needs_gpu = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GP
 
 @pytest.mark.parametrize(
     ("capabilities", "expected"),
-    [({"amx_bf16": True}, "bfloat16"), ({"avx512_bf16": True}, "float32"), (None, "float32")],
+    [
+        ({"amx_bf16": True}, "bfloat16"),
+        ({"avx512_bf16": True}, "bfloat16"),
+        ({"avx512_vnni": True}, "float32"),
+        (None, "float32"),
+    ],
 )
-def test_auto_is_bfloat16_on_cpus_that_multiply_it_in_tiles(
+def test_auto_is_bfloat16_on_cpus_with_instructions_for_it(
     capabilities: Mapping[str, bool] | None, expected: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Older versions of torch do not say what a CPU can."""

@@ -20,7 +20,6 @@ from gwm.training.sample_cache import CachedFrame, SampleCache, nameless_file
 from gwm_model.config import ObjectiveConfig, SegmenterConfig
 from gwm_model.learning.training import TrainBatch
 from gwm_model.networks import precision
-from gwm_model.networks.int8 import int8_works
 from gwm_model.networks.segmenter import build_segmenter
 
 
@@ -157,8 +156,6 @@ def test_a_sample_depends_neither_on_its_batch_nor_on_the_cache_or_the_cores(
     train_config: TrainConfig, dinov2_weights: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In int8, which would amplify any other rounding."""
-    if not int8_works():
-        pytest.skip("this CPU has no int8 kernels")
     monkeypatch.setattr(precision, "_cpu_has", lambda *features: "avx2" in features)
     config = replace(train_config, segmenter=SegmenterConfig(height_px=56, width_px=84), precision="auto")
     flow, segmenter = open_flow_dataset(config.flow), fresh_segmenter(config.segmenter).eval()

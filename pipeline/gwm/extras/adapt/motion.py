@@ -214,11 +214,10 @@ def train_config(
             if not storage.exists(storage.join(start, CONFIG_FILE)):  # a rerun resumes from the same head
                 write_segmenter(fresh, ownership.mark_nested(start))
     output = storage.join(work, "model")
-    begun, may_quantise = Dataset.found(output), config.precision in ("auto", "int8")
     return TrainConfig(
         flow=flow.dataset.url,
         output=output,
-        int8_features=bool(begun.record.number("int8_features")) if begun else may_quantise,
+        int8_features=config.precision in ("auto", "int8"),
         initial_model=start,
         segmenter=segmenter,
         objective=objective,

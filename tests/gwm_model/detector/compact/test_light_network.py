@@ -131,6 +131,7 @@ def test_torch_takes_over_on_other_devices_and_without_onnx_runtime(
     assert np.array_equal(copied.levels[0], expected.levels[0])
     assert CompactPredictor.of(detector, "meta").onnx_network is None
     monkeypatch.delitem(sys.modules, "gwm_model.detector.compact.onnx_network")
+    monkeypatch.delitem(sys.modules, "gwm_model.networks.onnx_graph")
     monkeypatch.setitem(sys.modules, "onnxruntime", None)
     without = replace(CompactPredictor.of(detector), precision="float32")
     assert without.onnx_network is None

@@ -192,10 +192,9 @@ def test_clips_stay_long_for_few_frames_and_for_many_short_videos(
 
 
 @pytest.mark.parametrize(("first", "second"), [("auto", "float32"), ("float32", "auto")])
-def test_a_training_goes_on_in_the_precision_with_which_it_began(
+def test_a_training_goes_on_in_another_precision(
     first: str, second: str, tiny_model: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One that began in float32 has the record of versions that knew no other."""
     write_video("my.mp4", render_scene(5, num_frames=3, height_px=48, width_px=64).frames)
     quantised = []
 
@@ -208,5 +207,4 @@ def test_a_training_goes_on_in_the_precision_with_which_it_began(
     for precision in (first, second):
         with pytest.raises(KeyboardInterrupt):
             adapt(replace(config, precision=precision))
-    assert quantised == [first == "auto"] * 2
-    assert ("int8_features" in Path("model/work/model/dataset.json").read_text()) == (first == "auto")
+    assert quantised == [first == "auto", second == "auto"]

@@ -1,0 +1,117 @@
+"""Writes ONNX graphs operator by operator, and runs them in ONNX Runtime on a CPU.
+
+torch's own exporter would take several seconds in every process.
+"""
+
+import re
+from collections.abc import Mapping
+from threading import Lock
+from typing import Any
+
+import onnx
+import onnxruntime
+import torch
+from onnx import helper, numpy_helper
+from torch import Tensor
+
+PORTABLE_OPSETS = {"": 17}
+IR_VERSION = 8
+"""Both are old enough for most runtimes."""
+FATAL_ONLY = 4
+"""A log level of ONNX Runtime, which would otherwise print each error that it raises."""
+NO_MEMORY = re.compile(r"Failed to allocate memory|bad[_ ]alloc")
+"""What ONNX Runtime says when memory runs out. Its errors have no class for that."""
+
+_opening = Lock()
+
+
+class GraphWriter:
+    """Collects the nodes and the weights of a graph. Each method returns the name of the value that it adds."""
+
+    def __init__(self, opsets: Mapping[str, int] = PORTABLE_OPSETS) -> None:
+        self._opsets = opsets
+        self._nodes: list[onnx.NodeProto] = []
+        self._weights: list[onnx.TensorProto] = []
+        self._shapes: list[onnx.ValueInfoProto] = []
+
+    def constant(self, values: Tensor) -> str:
+        """Adds a constant."""
+        name = f"weight_{len(self._weights)}"
+        self._weights.append(numpy_helper.from_array(values.detach().contiguous().numpy(), name))
+        return name
+
+    def node(self, operator: str, *inputs: str, name: str = "", **attributes: Any) -> str:
+        """Adds an operator with one output."""
+        name = name or f"{operator}_{len(self._nodes)}"
+        self._nodes.append(helper.make_node(operator, inputs, [name], **attributes))
+        return name
+
+    def split(self, value: str, num_parts: int, axis: int) -> list[str]:
+        """Adds the division of a value into equal parts."""
+        names = [f"Split_{len(self._nodes)}_{part}" for part in range(num_parts)]
+        self._nodes.append(helper.make_node("Split", [value], names, axis=axis))
+        return names
+
+    def declare_equal_shapes(self, maps: list[str], num_channels: int) -> None:
+        """Declares that feature maps have one shape, so that a runtime may add them within a convolution."""
+        shape = [f"{maps[0]}_batch", num_channels, f"{maps[0]}_height", f"{maps[0]}_width"]
+        self._shapes += [helper.make_tensor_value_info(name, onnx.TensorProto.FLOAT, shape) for name in maps]
+
+    def model(
+        self, inputs: dict[str, list[int | str]], outputs: dict[str, list[int | str]]
+    ) -> onnx.ModelProto:
+        """Returns the finished graph, given the shapes of its inputs and outputs, which are all float32."""
+
+        def declared(shapes: dict[str, list[int | str]]) -> list[onnx.ValueInfoProto]:
+            return [
+                helper.make_tensor_value_info(name, onnx.TensorProto.FLOAT, shapes[name]) for name in shapes
+            ]
+
+        graph = helper.make_graph(
+            self._nodes,
+            "gwm",
+            declared(inputs),
+            declared(outputs),
+            self._weights,
+            value_info=self._shapes,
+        )
+        opsets = [helper.make_opsetid(domain, version) for domain, version in self._opsets.items()]
+        return helper.make_model(graph, ir_version=IR_VERSION, opset_imports=opsets)
+
+
+class RunnableGraph:
+    """Runs a graph of one input on a CPU, with as many threads as torch has at that time."""
+
+    def __init__(self, model: onnx.ModelProto) -> None:
+        self._serialised = bytes(model.SerializeToString())
+        self._input = model.graph.input[0].name
+        self._sessions: dict[int, onnxruntime.InferenceSession] = {}
+
+    def __getstate__(self) -> dict[str, Any]:
+        return self.__dict__ | {"_sessions": {}}
+
+    def __call__(self, values: Tensor) -> list[Tensor]:
+        """Returns the graph's outputs. Raises MemoryError if memory runs out."""
+        given = values.detach().float().contiguous().numpy()
+        try:
+            outputs = self._session(torch.get_num_threads()).run(None, {self._input: given})
+        except Exception as error:
+            if NO_MEMORY.search(str(error)):
+                raise MemoryError("ONNX Runtime can't allocate memory") from error
+            raise
+        return [torch.from_numpy(output) for output in outputs]
+
+    def _session(self, num_threads: int) -> onnxruntime.InferenceSession:
+        with _opening:
+            if num_threads not in self._sessions:
+                options = onnxruntime.SessionOptions()
+                options.intra_op_num_threads = num_threads
+                options.log_severity_level = FATAL_ONLY
+                # A block that is planned for each shape of input is no faster, and costs a large image another GiB.
+                options.enable_mem_pattern = False
+                # Threads that spin between images would take the cores from decoding and masks.
+                options.add_session_config_entry("session.force_spinning_stop", "1")
+                self._sessions[num_threads] = onnxruntime.InferenceSession(
+                    self._serialised, options, providers=["CPUExecutionProvider"]
+                )
+            return self._sessions[num_threads]
