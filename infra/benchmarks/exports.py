@@ -1,4 +1,4 @@
-"""How the time and the memory of `gwm export` grow with the number of images. The only case is `coco`.
+"""How the time and the memory of `gwm export` grow with the number of images. The cases are `coco` and `parquet`.
 
 The shards are synthetic: Full HD images with 30 round objects each, whose files are listed and compared as usual.
 """
@@ -25,7 +25,7 @@ SIZE_PX = 1080, 1920
 NUM_OBJECTS = 30
 IMAGES_PER_SHARD = 256
 CONTENT = b"never decoded"
-"""The bytes of every input file. A COCO export compares them with the manifest, and reads no pixels."""
+"""The bytes of every input file. An export compares them with the manifest, and reads no pixels."""
 
 
 def crowd() -> MaskRow:
@@ -98,5 +98,15 @@ def coco(folder: Path) -> None:
         report("exports", "COCO of 10,000 images", "times as fast as the earlier version", earlier_s / few_s)
 
 
+def parquet(folder: Path) -> None:
+    """Compares the memory for a million rows with that for 100,000."""
+    few_mib, many_mib = (
+        measured("-m", "gwm", "export", write_masks(folder / str(count), count), folder / "table.parquet")[1]
+        for count in (100_000, 1_000_000)
+    )
+    case, memory = "Parquet of a million rows against 100,000", rounded(few_mib=few_mib, many_mib=many_mib)
+    report("exports", case, "times the memory", many_mib / few_mib, at_most=1.5, **memory)
+
+
 if __name__ == "__main__":
-    run_cases(coco)
+    run_cases(coco, parquet)

@@ -112,7 +112,7 @@ def _format_of(output: str, *, has_masks: bool) -> str:
     stem, suffix = posixpath.splitext(output.lower())
     found = next((name for name, ending in FORMATS.items() if ending == suffix), None)
     if suffix in (".csv", ".parquet"):
-        found = next(filter(stem.endswith, TABLES), None)
+        found = next(filter(stem.endswith, TABLES), found)
     if found is None and has_masks and not suffix:
         return "cutouts"
     if found is None:

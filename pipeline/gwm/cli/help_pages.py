@@ -192,6 +192,7 @@ Converts masks, optical flow or a model into the formats of other tools.
 
   gwm export masks/ cutouts/      each object on a transparent background
   gwm export masks/ masks.json    for COCO's tools
+  gwm export masks/ all.parquet   the rows of all shards as one table
   gwm export masks/ counts.csv    the number of objects in each image or frame
   gwm export masks/ events.csv    when something was there; tracks.csv: where
   gwm export masks/ videos.csv    which are empty; objects.csv: paths, speeds
@@ -205,9 +206,9 @@ Common options:
   format=FORMAT           of masks cutouts, web_cutouts, coco (.json), cvat
                           (.xml), label_studio, yolo, yolo_boxes, youtube_vis,
                           png, prompts (.jsonl, for SAM 2), webdataset, davis,
-                          youtube_vos, images, counts, videos, events, tracks,
-                          objects, mot or cvat_mot; of flow flo or kitti; of a
-                          model onnx, onnx_network or torch_export
+                          youtube_vos, images, parquet, counts, videos, events,
+                          tracks, objects, mot or cvat_mot; of flow flo or
+                          kitti; of a model onnx, onnx_network or torch_export
   background=white        a colour or an image behind cut-outs
   images=PHOTOS           where the segmented images are, if they have moved;
                           or a list of some of them, to export only these

@@ -34,7 +34,7 @@ TABLES = ("counts", "videos", "events", "tracks", "objects")
 FORMATS = {"coco": ".json", "prompts": ".jsonl", "onnx": ".onnx", "torch_export": ".pt2", "cvat": ".xml"}
 FORMATS |= {name: f"-{name}.json" for name in ("youtube_vis", "label_studio")}
 FORMATS |= {name: f"-{name}.csv" for name in TABLES}
-FORMATS["onnx_network"] = "-network.onnx"
+FORMATS |= {"onnx_network": "-network.onnx", "parquet": ".parquet"}
 """The ending of the default output name for each export format that is a single file."""
 READ_ONLY = ("hf", "http", "https")
 """Protocols that gwm only reads; results of such inputs go to the current folder."""

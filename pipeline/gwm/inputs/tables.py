@@ -198,6 +198,28 @@ def read_columns(
         return sandboxed(limits, _columns, url, names, optional, convert)
 
 
+def read_table(url: str, limits: DecodeLimits, *, convert: Callable[[pa.Table], pa.Table]) -> pa.Table:
+    """Reads a whole Parquet file in the sandbox, and applies `convert` to it there; or raises GwmError."""
+    with _errors_of(url):
+        return sandboxed(limits, _table, url, convert)
+
+
+def read_schema(url: str, limits: DecodeLimits) -> pa.Schema:
+    """Reads the schema of a Parquet file in the sandbox, or raises GwmError."""
+    with _errors_of(url):
+        return sandboxed(limits, _schema, url)
+
+
+def _table(url: str, convert: Callable[[pa.Table], pa.Table]) -> pa.Table:
+    with storage.open_read(url) as file, parser_errors():
+        return convert(pq.ParquetFile(file, pre_buffer=True).read(use_threads=False))
+
+
+def _schema(url: str) -> pa.Schema:
+    with storage.open_read(url) as file, parser_errors():
+        return pq.read_schema(file)
+
+
 @contextmanager
 def _errors_of(url: str, what: str = "Parquet file") -> Iterator[None]:
     try:

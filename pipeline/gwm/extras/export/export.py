@@ -29,8 +29,9 @@ from gwm.extras.export.folders import (
 )
 from gwm.extras.export.labels import write_cvat, write_label_studio, write_yolo
 from gwm.extras.export.mot import write_cvat_mot, write_mot
+from gwm.extras.export.parquet import write_parquet
 from gwm.extras.export.prompts import write_prompts
-from gwm.extras.export.shards import CheckedExport, mask_dataset
+from gwm.extras.export.shards import CheckedExport, first_failure, mask_dataset
 from gwm.extras.export.single_file import check_single_file, open_single_file
 from gwm.extras.export.times import TABLES, write_table
 from gwm.formats.confidences import written_min_confidence
@@ -85,6 +86,7 @@ MASK_FORMATS: Mapping[str, Writer] = {
     "yolo_boxes": write_yolo,
     "label_studio": write_label_studio,
     "cvat": write_cvat,
+    "parquet": write_parquet,
     "counts": write_counts,
     **dict.fromkeys(TABLES, write_table),
     "mot": write_mot,
@@ -106,7 +108,7 @@ WITH_IMAGES = (
     "label_studio",
 )
 """The formats that contain the images, or need their sizes. By default, these are the inputs of the masks."""
-WITH_OBJECTS = ("coco", "yolo", "yolo_boxes", "label_studio", "cvat", "prompts", "counts")
+WITH_OBJECTS = ("coco", "yolo", "yolo_boxes", "label_studio", "cvat", "prompts", "parquet", "counts")
 """The formats that contain the objects of single images and frames."""
 WITH_TRACKS = ("youtube_vis", "tracks", "objects", "mot", "cvat_mot")
 """The formats that follow objects throughout a video."""
@@ -129,11 +131,13 @@ def export(config: ExportConfig) -> dict[str, Any]:
         counts = write(with_model_folder)
     if config.min_confidence is not None:
         _warn_of_missing_objects(config.min_confidence, config)
+    failure = first_failure(config) if counts["errors"] and config.masks else None
     return {
         "command": "export",
         "format": config.format,
         "output": storage.absolute(config.output),
         **counts,
+        **({"first_failure": failure} if failure else {}),
         "seconds": {"total": round(time.monotonic() - start_s, 3)},
     }
 

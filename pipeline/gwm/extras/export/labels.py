@@ -29,6 +29,7 @@ import yaml
 from gwm.common.console import split_mark, without_secrets
 from gwm.common.errors import GwmError
 from gwm.config import ExportConfig
+from gwm.extras.export.model_name import model_of_masks
 from gwm.extras.export.objects import (
     converted_images,
     cropped_mask,
@@ -67,9 +68,9 @@ CVAT_BEGIN = """\
 <?xml version="1.0" encoding="utf-8"?>
 <annotations>
 <version>1.1</version>
-<meta><task><labels>{}</labels></task></meta>
+<meta><task><labels>{}</labels></task>{}</meta>
 """
-"""The start of a CVAT file, with a place for its labels."""
+"""The start of a CVAT file, with places for its labels and for the elements that name the model."""
 CVAT_LABEL = "<label><name>{}</name><attributes>{}</attributes></label>"
 """The declaration of one label, with places for its name and its attributes."""
 CVAT_CONFIDENCE = (
@@ -111,7 +112,7 @@ def write_yolo(config: ExportConfig) -> Counter[str]:
     for split, paths in splits.items():
         # Ultralytics takes only the paths that begin with `./` as relative to their list.
         folder.write(f"{split}.txt", "".join(f"./{path}\n" for path in paths).encode())
-    folder.write("data.yaml", _yolo_data_yaml(splits, class_indices))
+    folder.write("data.yaml", _yolo_data_yaml(splits, class_indices, model_of_masks(config)))
     return folder.finish(counts)
 
 
@@ -122,12 +123,14 @@ def _yolo_class_indices(classes: Sequence[Category]) -> dict[str, int]:
     return {category.name: category.id for category in classes}
 
 
-def _yolo_data_yaml(splits: Iterable[str], class_indices: Mapping[str, int]) -> bytes:
+def _yolo_data_yaml(
+    splits: Iterable[str], class_indices: Mapping[str, int], model: Mapping[str, str]
+) -> bytes:
     """Returns the content of data.yaml. Each index below the highest that no class has gets a placeholder name."""
     names = {index: f"unused-{index}" for index in range(max(class_indices.values()))}
     names |= {index: name for name, index in class_indices.items()}
     content = {split: f"{split}.txt" for split in splits} | {"names": dict(sorted(names.items()))}
-    text: str = yaml.safe_dump(content, sort_keys=False)
+    text: str = yaml.safe_dump({**content, **model}, sort_keys=False)
     return text.encode()
 
 
@@ -196,11 +199,12 @@ def write_label_studio(config: ExportConfig) -> Counter[str]:
     served_folder = posixpath.dirname(input_root(str(config.images)))
     addresses_of = partial(_label_studio_addresses, inputs, served_folder)
     convert = partial(_label_studio_regions, default_label=single_class_name(config))
+    model_version = " ".join(["gwm", *model_of_masks(config).values()])
     with open_single_file(config.output) as file:
         file.write(b"[")
         separator = b"\n"
         for row, address, regions in converted_images(config, addresses_of, counts, convert):
-            prediction = {"model_version": "gwm", "score": row.quality, "result": regions}
+            prediction = {"model_version": model_version, "score": row.quality, "result": regions}
             task = {"data": {"image": address}, "predictions": [prediction]}
             file.write(separator + json.dumps(task).encode())
             separator = b",\n"
@@ -300,7 +304,7 @@ def write_cvat(config: ExportConfig) -> Counter[str]:
             num_bytes = shapes_file.write(shapes.encode())
             images.append(_CvatImage(name, frame_index, row.width_px, row.height_px, offset, num_bytes))
             has_confidences |= row.has_confidences
-        file.write(_cvat_header(export_classes(config), has_confidences=has_confidences).encode())
+        file.write(_cvat_header(config, has_confidences=has_confidences).encode())
         for position, image in enumerate(sorted(images, key=lambda image: image.name)):
             image_id = position if image.frame_index is None else image.frame_index
             attributes = _xml_attributes(
@@ -312,11 +316,12 @@ def write_cvat(config: ExportConfig) -> Counter[str]:
     return counts
 
 
-def _cvat_header(classes: Sequence[Category], *, has_confidences: bool) -> str:
+def _cvat_header(config: ExportConfig, *, has_confidences: bool) -> str:
     """Returns the start of a CVAT file, which declares a label for each class, and any attribute `confidence`."""
     attributes = CVAT_CONFIDENCE if has_confidences else ""
-    names = [escape(NOT_IN_XML.sub("?", category.name)) for category in classes]
-    return CVAT_BEGIN.format("".join(CVAT_LABEL.format(name, attributes) for name in names))
+    names = [escape(NOT_IN_XML.sub("?", category.name)) for category in export_classes(config)]
+    model = "".join(f"<{key}>{escape(value)}</{key}>" for key, value in model_of_masks(config).items())
+    return CVAT_BEGIN.format("".join(CVAT_LABEL.format(name, attributes) for name in names), model)
 
 
 def _cvat_shapes(row: MaskRow, *, default_label: str, polygons: bool) -> str:

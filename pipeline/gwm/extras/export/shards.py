@@ -289,21 +289,32 @@ def rows_to_export(
     Returns:
         The rows, and counts: the `images` that are kept, and for each reason those that are left out.
     """
-    unit = unit_of(shard)
-    choice = config.choice if isinstance(config, CheckedExport) else None
-    if choice and unit not in choice.units:
+    if not is_chosen(shard, config):
         return [], Counter()
     with_objects = ID_COLUMN in more
     if with_objects:
         more = [*more, *columns_to_read(mask_dataset(config))]
     rows = _read_rows(shard, [*COLUMNS, *more], config.decode)
-    if choice:
+    return filter_rows(rows, shard, config, needs_tracks=with_objects)
+
+
+def is_chosen(shard: str, config: ExportConfig) -> bool:
+    """Returns whether a shard has any of the inputs that the user has listed. Without a list, all shards do."""
+    return why_left_out(config, unit_of(shard), "") != "unchosen"
+
+
+def filter_rows(
+    rows: Sequence[MaskRow], shard: str, config: ExportConfig, *, needs_tracks: bool = False
+) -> tuple[list[MaskRow], Counter[str]]:
+    """Returns what `rows_to_export` does, from the rows of a chosen shard."""
+    if isinstance(config, CheckedExport) and config.choice:
         names = FileNames(config, mask_dataset(config))(rows)
-        rows = [row for row, name in zip(rows, names, strict=True) if choice.includes(name)]
+        rows = [row for row, name in zip(rows, names, strict=True) if config.choice.includes(name)]
+    unit = unit_of(shard)
     reasons = [why_left_out(config, unit, row.source) for row in rows]
     current = [row for row, reason in zip(rows, reasons, strict=True) if not reason]
     with_masks = [row for row in current if row.mask_rle is not None]
-    if with_objects and (untracked := [row for row in with_masks if not row.has_object_ids]):
+    if needs_tracks and (untracked := [row for row in with_masks if not row.has_object_ids]):
         raise no_tracks_error(untracked[0].source, config)
     kept, below_thresholds = _apply_thresholds(with_masks, config)
     counts = Counter(images=len(kept), errors=len(current) - len(with_masks), **below_thresholds)
@@ -373,6 +384,18 @@ def has_min_object_score(object_score: object, config: ExportConfig) -> bool:
             "into a new output with a default model that gwm train has trained, and for videos with fast_path=false."
         )
     return object_score >= config.min_object_score
+
+
+def first_failure(config: ExportConfig) -> dict[str, str] | None:
+    """Returns the `source` and the `reason` of the first image to export that has no mask, if there is one."""
+    dataset = mask_dataset(config)
+    for entry in dataset.table():
+        if entry.num_errors:
+            columns = read_columns(dataset.shard_url(entry.unit), ["source", "error"], config.decode)
+            for source, error in zip(columns["source"], columns["error"], strict=True):
+                if error and not why_left_out(config, entry.unit, source):
+                    return {"source": source, "reason": error}
+    return None
 
 
 class NoTracksError(GwmError):

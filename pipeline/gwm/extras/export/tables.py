@@ -11,6 +11,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from gwm.config import ExportConfig
+from gwm.extras.export.model_name import model_of_masks
 from gwm.extras.export.single_file import open_single_file
 
 Row = Mapping[str, Any]
@@ -51,13 +52,15 @@ class Table(NamedTuple):
         """Writes the table to the export's output: as Parquet if its name ends in .parquet, and else as CSV."""
         with open_single_file(config.output) as file:
             if config.output.lower().endswith(".parquet"):
-                self._write_parquet(file)
+                self._write_parquet(file, config)
             else:
                 self._write_csv(file, config)
 
-    def _write_parquet(self, file: BinaryIO) -> None:
-        """Writes the rows as compressed Parquet, batch by batch."""
-        with pq.ParquetWriter(file, self.schema, compression="zstd") as writer:
+    def _write_parquet(self, file: BinaryIO, config: ExportConfig) -> None:
+        """Writes the rows as compressed Parquet, batch by batch. Its metadata names the model."""
+        with pq.ParquetWriter(
+            file, self.schema.with_metadata(model_of_masks(config)), compression="zstd"
+        ) as writer:
             for batch in self.batches():
                 writer.write_batch(batch)
 
