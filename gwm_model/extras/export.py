@@ -1,6 +1,7 @@
 """A segmenter with all that it needs at run time, for programs without this code: torch.export and ONNX."""
 
 import json
+from collections.abc import Mapping
 from copy import deepcopy
 from io import BytesIO
 
@@ -99,13 +100,24 @@ def export_onnx(segmenter: Segmenter) -> bytes:
     return bytes(program.model_proto.SerializeToString())
 
 
-def onnx_file(finder: ObjectFinder) -> bytes:
+def with_metadata(onnx_model: bytes, metadata: Mapping[str, str]) -> bytes:
+    """Returns the content of an .onnx file with further entries in its metadata."""
+    import onnx
+
+    model = onnx.load_model_from_string(onnx_model)
+    for key, value in metadata.items():
+        model.metadata_props.add(key=key, value=value)
+    return bytes(model.SerializeToString())
+
+
+def onnx_file(finder: ObjectFinder, metadata: Mapping[str, str]) -> bytes:
     """Returns the .onnx file of a finder's segmenter."""
-    return export_onnx(finder.segmenter)
+    return with_metadata(export_onnx(finder.segmenter), metadata)
 
 
-def program_file(finder: ObjectFinder) -> bytes:
+def program_file(finder: ObjectFinder, metadata: Mapping[str, str]) -> bytes:
     """Returns the .pt2 file of a finder's segmenter, for `torch.export.load`."""
     file = BytesIO()
-    torch.export.save(export_program(finder.segmenter), file, extra_files=graph_metadata(finder.segmenter))
+    extra_files = {**graph_metadata(finder.segmenter), **metadata}
+    torch.export.save(export_program(finder.segmenter), file, extra_files=extra_files)
     return file.getvalue()

@@ -3,6 +3,7 @@
 import json
 import math
 import warnings
+from collections.abc import Mapping
 
 import torch
 from jaxtyping import Float
@@ -14,7 +15,7 @@ from gwm_model.detector.compact.boxes import as_maps, detect, in_image, levels_o
 from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.compact.network import HEAD_CHANNELS, INITIAL_SCORE_LOGIT, LOG_DISTANCE_RANGE, UNIT_PX
 from gwm_model.detector.compact.scale import LEVEL_FACTOR, MULTIPLE_PX
-from gwm_model.extras.export import OPSET
+from gwm_model.extras.export import OPSET, with_metadata
 from gwm_model.inference.compact_predictor import CompactPredictor
 
 OUTPUTS = ("boxes", "confidences", "class_ids")
@@ -80,12 +81,12 @@ def export_compact_onnx(detector: CompactDetector) -> bytes:
     return bytes(model.SerializeToString())
 
 
-def onnx_file(finder: CompactPredictor) -> bytes:
+def onnx_file(finder: CompactPredictor, metadata: Mapping[str, str]) -> bytes:
     """Returns the .onnx file of a finder's detector."""
-    return export_compact_onnx(finder.detector)
+    return with_metadata(export_compact_onnx(finder.detector), metadata)
 
 
-def onnx_network_file(finder: CompactPredictor) -> bytes:
+def onnx_network_file(finder: CompactPredictor, metadata: Mapping[str, str]) -> bytes:
     """Returns a light detector's bare network, from resized `pixels` to maps, in operators that most runtimes have.
 
     The maps are the `distances` of `Cells`, their calibrated `confidences`, and their `class_logits`.
@@ -114,7 +115,7 @@ def onnx_network_file(finder: CompactPredictor) -> bytes:
     channels(sum(HEAD_CHANNELS), network.head.out_channels, name="class_logits")
     depths = {"distances": num_distances, "confidences": 1, "class_logits": max(1, len(finder.classes))}
     model = graph.model({"pixels": [1, 3, "H", "W"]}, {name: [1, depths[name], "h", "w"] for name in depths})
-    return bytes(model.SerializeToString())
+    return with_metadata(model.SerializeToString(), metadata)
 
 
 def _logit(probability: float) -> float:

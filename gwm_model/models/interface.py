@@ -41,7 +41,7 @@ class Capabilities:
     """Whether the appearance of its objects in a video is taken from its input, and stored with their masks. If not,
     tracking decodes the video again."""
     exporters: Mapping[str, str] = field(default_factory=dict)
-    """For each format of `gwm export` that it has, the `module:function` that returns the file of a predictor."""
+    """For each format of `gwm export` that it has, the `module:function` from a predictor and metadata to the file."""
 
 
 class ModelKind(Protocol):

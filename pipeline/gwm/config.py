@@ -734,7 +734,7 @@ class ExportConfig:
 
     format: str
     """For masks: cutouts, web_cutouts, coco, png, webdataset, davis, youtube_vos, prompts, youtube_vis, yolo,
-    yolo_boxes, label_studio, cvat, images, counts, videos, events, tracks, objects, mot, cvat_mot; for flow:
+    yolo_boxes, label_studio, cvat, images, parquet, counts, videos, events, tracks, objects, mot, cvat_mot; for flow:
     flo, kitti; for models: torch_export, onnx, onnx_network."""
     masks: str | None = None
     """A mask dataset written by gwm segment."""
@@ -747,7 +747,8 @@ class ExportConfig:
     export only these."""
     output: str
     """A file for coco, youtube_vis, label_studio, cvat, prompts, torch_export, onnx and onnx_network, and a .csv or
-    .parquet file for counts, videos, events, tracks and objects; a folder or bucket prefix for the others."""
+    .parquet file for counts, videos, events, tracks and objects; a folder or bucket prefix for the others. The format
+    parquet takes a .parquet file or a folder."""
     allow_unfinished: bool = False
     """Use what exists of masks or flow whose job was interrupted or lacks a part. The summary records that."""
     min_quality: float = 0.0

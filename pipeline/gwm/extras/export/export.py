@@ -28,6 +28,7 @@ from gwm.extras.export.folders import (
     write_youtube_vos,
 )
 from gwm.extras.export.labels import write_cvat, write_label_studio, write_yolo
+from gwm.extras.export.model_name import model_fields
 from gwm.extras.export.mot import write_cvat_mot, write_mot
 from gwm.extras.export.parquet import write_parquet
 from gwm.extras.export.prompts import write_prompts
@@ -58,7 +59,7 @@ def write_network(config: ExportConfig) -> Counter[str]:
         )
     try:
         exporter = resolve_name(exporters[config.format])
-        content = exporter(model.predictor)
+        content = exporter(model.predictor, model_fields(model.url, model.sha256))
     except ImportError as error:
         raise GwmError(
             f"format=onnx needs two more packages: pip install onnx onnxscript ({error})."

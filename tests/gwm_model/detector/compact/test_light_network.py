@@ -8,6 +8,7 @@ from pathlib import Path
 
 import cv2
 import numpy as np
+import onnx
 import pytest
 import torch
 
@@ -141,7 +142,10 @@ def test_torch_takes_over_on_other_devices_and_without_onnx_runtime(
 
 
 def test_the_bare_network_runs_in_opencv(detector: CompactDetector) -> None:
-    content = onnx_network_file(CompactPredictor.of(detector))
+    content = onnx_network_file(CompactPredictor.of(detector), {"gwm_model": "light"})
+    assert [(each.key, each.value) for each in onnx.load_from_string(content).metadata_props] == [
+        ("gwm_model", "light")
+    ]
     network = cv2.dnn.readNetFromONNX(np.frombuffer(content, np.uint8))
     pixels = cv2.dnn.blobFromImage(noise(48, 80))
     network.setInput(pixels)

@@ -28,6 +28,7 @@ from gwm.flow.flow_files import read_flow_file
 from gwm.formats.dataset import Dataset
 from gwm.formats.flow_record import flow_column, has_flow_column
 from gwm.formats.masks import MaskRow, mask_table
+from gwm.formats.model import Model
 from gwm.formats.rle import decode_mask, encode_mask
 from gwm.inputs.sources import find_images
 from gwm.io import storage
@@ -235,9 +236,12 @@ def test_torch_and_onnx_runtime_reproduce_an_exported_model(tiny_model: str, tmp
         expected = load_segmenter(tiny_model)(images).softmax(1)
     for name in ("torch_export", "onnx"):
         exported(name, tmp_path / name, model=tiny_model)
-    program = torch.export.load(str(tmp_path / "torch_export")).module()
+    extra_files = {"gwm_model_sha256": ""}
+    program = torch.export.load(str(tmp_path / "torch_export"), extra_files=extra_files).module()
     assert (program(images)[0] - expected).abs().max() <= 1e-5
     session = onnxruntime.InferenceSession(str(tmp_path / "onnx"))
+    for metadata in (extra_files, session.get_modelmeta().custom_metadata_map):
+        assert metadata["gwm_model_sha256"] == Model.open(tiny_model).sha256
     regions, _ = session.run(None, {"images": images.numpy()})
     assert np.abs(regions - expected.numpy()).max() <= 1e-5
 
