@@ -9,13 +9,6 @@ from hypothesis import strategies as st
 
 FUZZED = int(os.environ.get("GWM_FUZZ", "0"))
 """The number of random examples with which each property is fuzzed, instead of tested with a few seeded ones."""
-SEEDED = settings(
-    max_examples=FUZZED or 25,
-    derandomize=not FUZZED,
-    database=None,
-    deadline=None,
-    suppress_health_check=[HealthCheck.too_slow, HealthCheck.function_scoped_fixture],
-)
 ODD_WORDS = (
     "",
     "x",
@@ -43,6 +36,20 @@ ODD_VALUES = st.recursive(
     ),
     max_leaves=6,
 )
+
+
+def seeded(num_examples: int) -> settings:
+    """The settings of a property that is tested with so many examples, unless it is fuzzed."""
+    return settings(
+        max_examples=FUZZED or num_examples,
+        derandomize=not FUZZED,
+        database=None,
+        deadline=None,
+        suppress_health_check=[HealthCheck.too_slow, HealthCheck.function_scoped_fixture],
+    )
+
+
+SEEDED = seeded(25)
 
 
 @st.composite

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from gwm.cli.places import with_keys
@@ -15,8 +15,9 @@ from gwm.common.errors import GwmError
 from gwm.common.list_syntax import join_list, split_list
 from gwm.common.load_config import as_yaml, config_yaml, load_config, merged_values, python_options
 from gwm.config import TrainConfig
+from tests.helpers import properties
 
-SEEDED = settings(derandomize=True, database=None, deadline=None, max_examples=40)
+SEEDED = properties.seeded(40)
 KEYS = {command: sorted(python_options(merged_values(cls, None, []))) for command, cls in CONFIGS.items()}
 NUMBERS = ("0", "1", "-1", "0.5", "1e400", "nan", "9" * 30, "1/0", "2/3", "12:00")
 NAMES = ("a", "auto", "true", "null", "none", "???", "s3://", "é", "\x85", "\udcff")

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from gwm.common.console import say_once
@@ -27,9 +27,10 @@ from gwm.inputs.kinds import Source
 from gwm.inputs.sources import find_images, find_videos, unpacked
 from gwm.inputs.text_tables import text_rows
 from gwm.media.video import probe
+from tests.helpers import properties
 from tests.helpers.input_files import FRAMES, Said, encoded, pack, put
 
-SEEDED = settings(derandomize=True, deadline=None, database=None, max_examples=60)
+SEEDED = properties.seeded(60)
 VIDEO = Source(url="/a.mp4", name="a.mp4", kind="video")
 CAPTIONS = st.lists(st.text("ab ,;\"'\n\t#\\é").map(str.strip), min_size=1, max_size=6)
 
