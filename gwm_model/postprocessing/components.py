@@ -31,11 +31,9 @@ def split_components(mask: Bool[np.ndarray, "H W"], min_area: float = MIN_AREA) 
     return np.asarray(number_of[labels], np.int32)
 
 
-def separate_objects(
-    mask: Bool[np.ndarray, "H W"], min_area: float = MIN_AREA
-) -> list[Bool[np.ndarray, "H W"]]:
+def separate_objects(mask: Bool[np.ndarray, "H W"]) -> list[Bool[np.ndarray, "H W"]]:
     """Returns the mask's components, each as a mask of its own, the largest first."""
-    labels = split_components(mask, min_area)
+    labels = split_components(mask)
     return [labels == number for number in range(1, int(labels.max(initial=0)) + 1)]
 
 

@@ -27,7 +27,7 @@ from gwm.engine.job import Job
 from gwm.engine.ray_start import start_ray
 from gwm.engine.stage import Stage
 from gwm.formats.input_index import Manifest
-from gwm.formats.model import Model, open_object_finder
+from gwm.formats.model import Model, open_predictor
 from gwm.formats.rle import encode_mask
 from gwm.masks.job import stages_of
 from gwm.resume.to_do import JobInputs
@@ -86,7 +86,7 @@ def bare(config: SegmentConfig) -> float:
 def published(model: str, paths: list[Path]) -> float:
     """Images a second of the published evaluation's way."""
     card = Model.open(model)
-    finder = open_object_finder(SegmentConfig(images="", output="", batch_size=1), card, "cpu")
+    finder: Any = open_predictor(SegmentConfig(images="", output="", batch_size=1), card, "cpu")
     vit = load_backbone(
         BackboneConfig(
             name="vit_small_patch8_224.dino",

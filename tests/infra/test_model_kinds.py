@@ -51,9 +51,7 @@ def test_each_way_to_ask_is_noticed(source: str) -> None:
 def test_commands_that_run_a_model_use_only_its_interface() -> None:
     paths = [path for folder in CALLERS for path in Path(GWM, folder).rglob("*.py")]
     paths += [*GWM.glob("commands/segment*.py"), GWM / "extras/evaluate/score_model.py"]
-    behind_it = re.compile(
-        r"\.(segmenter|compact_detector)\(|\b(ObjectFinder|Compact[A-Z]\w*|open_object_finder)\b"
-    )
+    behind_it = re.compile(r"\.(segmenter|compact_detector)\(|\b(ObjectFinder|Compact[A-Z]\w*)\b")
     assert [path for path in paths if behind_it.search(path.read_text())] == []
 
 

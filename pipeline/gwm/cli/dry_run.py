@@ -29,6 +29,7 @@ from gwm.engine.resources import with_devices
 from gwm.formats.dataset import Dataset
 from gwm.formats.flow_reader import MAX_STEPS, fraction_read, steps_for
 from gwm.formats.job_states import read_progress
+from gwm.formats.model_folder import has_model
 from gwm.formats.record import read_record
 from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed
@@ -39,7 +40,6 @@ from gwm.media.video import probe
 from gwm.resume.to_do import JobInputs
 from gwm.resume.units import Input
 from gwm.tracking.registered_model import is_builtin, is_registered, lasting_name
-from gwm_model.config import CONFIG_FILE
 from gwm_model.images import anchor_positions
 
 VIDEOS_OPENED = 8
@@ -143,12 +143,12 @@ def _num_frames(source: Source, decode: DecodeConfig) -> float:
 
 
 def _segment(config: SegmentConfig) -> dict[str, Any]:
-    has_own = storage.exists(storage.join(config.output, "model", CONFIG_FILE))
+    has_own = has_model(storage.join(config.output, "model"))
     own = "learned by an earlier run" if has_own else "learned first"
     model = own if config.model is None else _model(config.model, config.tracking)
     images = _Inputs(config)
-    has_model = has_own if config.makes_model else not is_registered(str(config.model))
-    if images.output is not None and has_model and _runs_here(config):
+    is_model_here = has_own if config.makes_model else not is_registered(str(config.model))
+    if images.output is not None and is_model_here and _runs_here(config):
         from gwm.commands.segment_plan import plan_segment  # it imports torch
 
         plan_segment(config, images)
@@ -178,7 +178,7 @@ def _model_plan(
 ) -> dict[str, Any]:
     model = {} if config.model is None else {"model": _model(config.model, config.tracking)}
     sources = Counter(source.kind for source in inputs)
-    is_done = int(storage.exists(storage.join(config.output, CONFIG_FILE)))
+    is_done = int(has_model(config.output))
     return {
         "command": command,
         **model,

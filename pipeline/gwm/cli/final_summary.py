@@ -16,10 +16,10 @@ from gwm.common.console import counted, duration, print_result, printable, publi
 from gwm.extras.evaluate.layouts import IMAGES
 from gwm.formats.dataset import Dataset
 from gwm.formats.gain import gain_in_words
+from gwm.formats.model_folder import has_model
 from gwm.formats.validation import what_to_expect
 from gwm.io import storage
 from gwm.report.page import NAME
-from gwm_model.config import CONFIG_FILE
 
 Summary = Mapping[str, Any]
 LOWEST_SHOWN = 3
@@ -263,6 +263,6 @@ def _how_it_went(summary: Summary, output: str) -> str:
         lowest = sorted(scores, key=scores.__getitem__)[:LOWEST_SHOWN]
         return f"The lowest are {', '.join(f'{name} ({100 * scores[name]:.1f})' for name in lowest)}."
     model = storage.join(output, "model")
-    if summary["command"] == "segment" and storage.exists(storage.join(model, CONFIG_FILE)):
+    if summary["command"] == "segment" and has_model(model):
         return f"The trained model is in {model}: to use it for other images or videos, add model={model}."
     return f"Nothing failed; the results are in {output}."

@@ -20,6 +20,7 @@ from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.job_states import recorded_states
 from gwm.formats.model import Model, check_finder, check_refinement
+from gwm.formats.model_folder import has_model
 from gwm.formats.record import read_record
 from gwm.formats.side_files import SIDE_FILES, STUDENTS
 from gwm.io import storage
@@ -30,7 +31,7 @@ from gwm.resume.to_do import JobInputs
 from gwm.resume.videos import videos_of
 from gwm.roi import RegionsOfInterest
 from gwm.tracking.registered_model import model_folder
-from gwm_model.config import CONFIG_FILE, MIN_CONFIDENCE
+from gwm_model.config import MIN_CONFIDENCE
 
 if TYPE_CHECKING:
     from gwm.extras.adapt.plan import LearningPlan
@@ -244,7 +245,7 @@ def _existing_model(config: SegmentConfig, inputs: JobInputs, *, has_served: boo
     """Returns the given model, or the one that an earlier run trained; None if it has yet to be trained."""
     if config.makes_model:
         url = own_model(config)
-        if not storage.exists(storage.join(url, CONFIG_FILE)):
+        if not has_model(url):
             return None
         check_learned(config, inputs)
     else:

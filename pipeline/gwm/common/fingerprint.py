@@ -3,7 +3,7 @@
 import dataclasses
 import hashlib
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from typing import Any, get_args
 
 from gwm.common.console import without_secrets
@@ -104,20 +104,22 @@ def flatten(config: Any) -> dict[str, Scalar]:
     return flat
 
 
-def fingerprint(config: object, *, exclude: Collection[str] = NOT_PART_OF_A_RESULT) -> str:
+def fingerprint(config: object) -> str:
     """Returns a hex digest of the options that determine a result; it is stable across machines and Python versions."""
-    return digest(result_values(config, exclude=exclude))
+    return digest(result_values(config))
 
 
-def result_values(config: object, *, exclude: Collection[str] = NOT_PART_OF_A_RESULT) -> dict[str, Scalar]:
-    """Returns the flattened options that determine a result, without the excluded keys and sections."""
+def result_values(config: object) -> dict[str, Scalar]:
+    """Returns the flattened options that determine a result."""
     values = flatten(config)
     kept = values.items() - {**NEUTRAL, **({} if "videos" in values else NEUTRAL_BESIDE_FLOW)}.items()
     kept.discard(("tiles", None))
     if values.get("decode.roi") or values.get("decode.ignore"):
         kept.add(("regions", True))  # their content is compared input by input
     return {
-        key: value for key, value in sorted(kept) if key not in exclude and key.split(".")[0] not in exclude
+        key: value
+        for key, value in sorted(kept)
+        if key not in NOT_PART_OF_A_RESULT and key.split(".")[0] not in NOT_PART_OF_A_RESULT
     }
 
 

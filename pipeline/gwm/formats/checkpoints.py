@@ -23,6 +23,7 @@ from gwm.common.load_config import load_config
 from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.model import Model, fresh_segmenter
+from gwm.formats.model_folder import has_model
 from gwm.io import storage
 from gwm_model.config import CONFIG_FILE, WEIGHTS_FILE, SegmenterConfig
 from gwm_model.networks.backbone import Backbone
@@ -102,7 +103,7 @@ class Checkpoints:
 def segmenter_of(output: str, checkpoint: Checkpoint) -> Segmenter:
     """Loads the segmenter of an unfinished training run from one of its checkpoints."""
     record, initial = Dataset.read(output, kind="model").record, storage.join(output, INITIAL_MODEL)
-    if storage.exists(storage.join(initial, CONFIG_FILE)):
+    if has_model(initial):
         segmenter = Model.open(initial).segmenter()
     elif record.text("initial_model_sha256"):
         raise GwmError(

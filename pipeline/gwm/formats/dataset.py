@@ -36,6 +36,7 @@ from gwm.formats import manifest, ownership
 from gwm.formats.input_index import Manifest
 from gwm.formats.layouts import FAILURE_REPORT
 from gwm.formats.manifest import READERS, ShardEntry, shard_entry, unit_of, with_rows
+from gwm.formats.model_folder import has_model
 from gwm.formats.record import (
     DatasetRecord,
     Kind,
@@ -48,7 +49,6 @@ from gwm.formats.record import (
 from gwm.formats.shard_index import INDEXED, ListedUnits, ShardIndex, ShardTable
 from gwm.io import storage
 from gwm.io.listing import in_order
-from gwm_model.config import CONFIG_FILE
 
 OWN_FAULT = "UnitError"
 """Appears in the traceback of a quarantined unit if its own input caused the failure."""
@@ -70,7 +70,7 @@ def kind_of(url: str) -> str | None:
     """Returns the kind of gwm output at a URL ("flow", "masks" or "model"), or None if there is none."""
     if record := read_record(url):
         return record.kind
-    return "model" if storage.exists(storage.join(url, CONFIG_FILE)) else None
+    return "model" if has_model(url) else None
 
 
 def unit_id(*parts: str | int) -> str:

@@ -207,10 +207,10 @@ def name_hashes(names: Iterable[str]) -> npt.NDArray[np.uint64]:
     return np.frombuffer(b"".join(map(name_digest, names)), "<u8")
 
 
-def input_key(name: str, size_bytes: int | None, *, has_error: bool = False) -> bytes:
+def input_key(name: str, size_bytes: int | None) -> bytes:
     """Returns the 12 bytes that identify an input file in the manifest: its name's hash and its size (may be None)."""
     size = ANY_SIZE if size_bytes is None else size_bytes % ANY_SIZE
-    return np.array((name_hash(name), size + HAS_ERROR * has_error), KEY).tobytes()
+    return np.array((name_hash(name), size), KEY).tobytes()
 
 
 def with_errors(keys: bytes, has_error: Sequence[bool]) -> bytes:

@@ -17,12 +17,12 @@ from gwm.common.errors import GwmError
 from gwm.common.fingerprint import digest
 from gwm.formats import manifest, ownership
 from gwm.formats.manifest import READERS, ShardEntry, name_digest
+from gwm.formats.model_folder import has_model
 from gwm.formats.ownership import receipts
 from gwm.inputs.kinds import TIFF_SUFFIXES, suffix_of
 from gwm.inputs.tables import LIST_SUFFIXES
 from gwm.io import storage
 from gwm.io.listing import in_order
-from gwm_model.config import CONFIG_FILE
 
 FORMAT_VERSION = 3
 """The `schema_version` of a new dataset.json. It rises when columns, file names or the identity of units change."""
@@ -117,7 +117,7 @@ def _training_goes_on(record: Mapping[str, Any], output: str) -> bool:
     """Whether the checkpoints and labels of a model's output fit today's training."""
     config = record["config"]
     architecture = _architecture(config)
-    if not _has_model(output) and _trains_replaced_head(config, output):
+    if not has_model(output) and _trains_replaced_head(config, output):
         return False
     if record.get("frame_shape"):
         return True
@@ -126,15 +126,11 @@ def _training_goes_on(record: Mapping[str, Any], output: str) -> bool:
     return architecture == "residual" and not has_initial_model and _has_receipts(output)
 
 
-def _has_model(output: str) -> bool:
-    return storage.exists(storage.join(output, CONFIG_FILE))
-
-
 def _trains_replaced_head(config: Mapping[str, Any], output: str) -> bool:
     """Whether an unfinished model's output has begun to train one of the two heads that the default head replaced."""
     if "segmenter.architecture" not in config:  # gwm distill, which may train a teacher
         teacher = storage.join(output, "teacher")
-        return storage.exists(storage.join(teacher, ownership.RECORD)) and not _has_model(teacher)
+        return storage.exists(storage.join(teacher, ownership.RECORD)) and not has_model(teacher)
     trains_on_flow = "flow" in config or storage.exists(storage.join(output, "work/flow", ownership.RECORD))
     return trains_on_flow and (_architecture(config) == "residual" or is_of_former_cpu_config(config))
 

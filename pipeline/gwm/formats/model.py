@@ -373,12 +373,6 @@ def open_camera_network(url: str) -> "Predictor":
             return kind_of({CAMERA_KEY: {}}).load(Path(folder))
 
 
-def open_object_finder(config: SegmentConfig | EvaluateConfig, model: Model, device: str) -> "ObjectFinder":
-    """Calls `open_predictor` for a model that must be a segmenter. Raises GwmError for any other."""
-    model.segmenter(device)
-    return cast("ObjectFinder", open_predictor(config, model, device))
-
-
 def check_precision(precision: InferencePrecision, model: Model, device: str) -> None:
     """Raises GwmError if the model cannot run at this precision on the device."""
     if precision == "int8" and (obstacle := model.predictor.int8_obstacle(device)):

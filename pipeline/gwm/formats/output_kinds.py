@@ -5,9 +5,9 @@ from contextlib import suppress
 from gwm.common.console import without_secrets
 from gwm.common.errors import GwmError
 from gwm.formats.job_states import PROGRESS_FILE, begun_command, read_progress
+from gwm.formats.model_folder import has_model
 from gwm.formats.record import DatasetRecord, read_record
 from gwm.io import storage
-from gwm_model.config import CONFIG_FILE
 
 EXPORT_LIST = ".gwm_export"
 """The hidden file that makes a folder an export. It has the checksum of each exported file, by its name."""
@@ -38,35 +38,31 @@ def check_kind(command: str, output: str) -> None:
         record.check_not_closed(output, _option_to_reuse(record, output))
     if command == "segment" and not record:  # masks have none while their own model is trained
         model = storage.join(output, "model")
-        if (of_model := _record_of(model)) and not _has_model(model):
+        if (of_model := _record_of(model)) and not has_model(model):
             of_model.check_not_closed(output)
 
 
 def _option_to_reuse(record: DatasetRecord, output: str) -> str:
     """Returns the option that gives a new output the model which a closed one has trained; empty without any."""
     if record.kind == "model" and "flow" in record.values:
-        return f"initial_model={output}" if _has_model(output) or _has_checkpoint(record, output) else ""
+        return f"initial_model={output}" if has_model(output) or _has_checkpoint(record, output) else ""
     if record.kind == "model":
         is_distillation = "batch_size" in record.values
         folder = storage.join(output, "teacher") if is_distillation else output
     else:
         folder = storage.join(output, "model")
     is_fallback = record.number("direct")  # per-camera networks have made the masks
-    return f"model={folder}" if _has_model(folder) and not is_fallback else ""
+    return f"model={folder}" if has_model(folder) and not is_fallback else ""
 
 
 def _has_checkpoint(record: DatasetRecord, training: str) -> bool:
     """Whether an unfinished training has an intact checkpoint, and the frozen backbone that belongs to it."""
     from gwm.formats.checkpoints import CHECKPOINTS, INITIAL_MODEL, Checkpoints  # it imports torch
 
-    if record.text("initial_model_sha256") and not _has_model(storage.join(training, INITIAL_MODEL)):
+    if record.text("initial_model_sha256") and not has_model(storage.join(training, INITIAL_MODEL)):
         return False
     checkpoint, _ = Checkpoints(storage.join(training, CHECKPOINTS)).newest()
     return checkpoint is not None
-
-
-def _has_model(folder: str) -> bool:
-    return storage.exists(storage.join(folder, CONFIG_FILE))
 
 
 def _has_export(output: str) -> bool:
@@ -80,7 +76,7 @@ def _record_of(output: str) -> DatasetRecord | None:
 
 
 def _kind_without_record(output: str) -> str | None:
-    if _has_model(output):
+    if has_model(output):
         return "model"
     return _kind_by_command(output) or ("export" if _has_export(output) else None)
 

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
 
-from gwm.inputs.kinds import FRAME_SUFFIXES, IMAGE_SUFFIXES, suffix_of
+from gwm.inputs.kinds import FRAME_SUFFIXES, IMAGE_SUFFIXES, stem_of, suffix_of
 from gwm.io.listing import SEPARATOR
 
 TO_ZEROS = str.maketrans("123456789", "0" * 9)
@@ -27,13 +27,15 @@ def frames_among(urls: Iterable[str]) -> list[str]:
     urls = [*urls]
     if _differ_only_in_digits(urls):
         return sorted(urls)  # numbers of one width sort as text does
-    pictures = [url for url in urls if suffix_of(url) in IMAGE_SUFFIXES and not _stem(url).startswith(".")]
-    numbered = [url for url in pictures if NUMBER.search(_stem(url))]
+    pictures = [url for url in urls if suffix_of(url) in IMAGE_SUFFIXES and not stem_of(url).startswith(".")]
+    numbered = [url for url in pictures if NUMBER.search(stem_of(url))]
     pictures = [url for url in numbered if suffix_of(url) in FRAME_SUFFIXES] or numbered or pictures
     starts = Counter(map(_start, pictures))
     alike = [url for url in pictures if starts[_start(url)] > 1]
     frames = sorted(alike if 2 * len(alike) > len(pictures) else pictures)
-    if len({_stem(url).rstrip("0123456789") for url in frames}) == 1:  # a counter, whatever stands before it
+    if (
+        len({stem_of(url).rstrip("0123456789") for url in frames}) == 1
+    ):  # a counter, whatever stands before it
         return sorted(frames, key=_numbers)
     frames.sort(key=_natural)
     if len(set(map(_numbers, frames))) < len(frames):
@@ -45,14 +47,14 @@ def frames_among(urls: Iterable[str]) -> list[str]:
 def is_reordered(urls: Sequence[str]) -> bool:
     """Whether a folder's frames differ from those of earlier versions, which sorted files by a trailing number."""
     numbered = [
-        url for url in urls if suffix_of(url) in FRAME_SUFFIXES and re.match(r"(?!\.).*\d$", _stem(url))
+        url for url in urls if suffix_of(url) in FRAME_SUFFIXES and re.match(r"(?!\.).*\d$", stem_of(url))
     ]
     return bool(numbered) and sorted(numbered, key=lambda url: (_numbers(url)[-1], url)) != frames_among(urls)
 
 
 def pattern_of(url: str) -> str:
     """Returns an image's stem with each number replaced by 0: `00012-capture.jpg` gives `0-capture`."""
-    return NUMBER.sub("0", _stem(url))
+    return NUMBER.sub("0", stem_of(url))
 
 
 def shapes_of(urls: Sequence[str]) -> set[str]:
@@ -80,22 +82,18 @@ def _differ_only_in_digits(urls: Sequence[str]) -> bool:
     """Whether all files may be frames, and have names of one shape in one folder."""
     if len(shapes_of(urls)) != 1 or posixpath.dirname(min(urls)) != posixpath.dirname(max(urls)):
         return False
-    return suffix_of(urls[0]) in FRAME_SUFFIXES and not _stem(urls[0]).startswith(".")
-
-
-def _stem(url: str) -> str:
-    return posixpath.splitext(posixpath.basename(url))[0]
+    return suffix_of(urls[0]) in FRAME_SUFFIXES and not stem_of(urls[0]).startswith(".")
 
 
 def _start(url: str) -> str:
-    return NUMBER.split(_stem(url), maxsplit=1)[0]
+    return NUMBER.split(stem_of(url), maxsplit=1)[0]
 
 
 def _numbers(url: str) -> tuple[int, ...]:
-    return tuple(map(int, NUMBER.findall(_stem(url))))
+    return tuple(map(int, NUMBER.findall(stem_of(url))))
 
 
 def _natural(url: str) -> list[str | int]:
     """Returns a natural sort key for a file name, so that `9` sorts before `10`."""
-    stem = UNIX_TIME.sub(lambda time: f"{time[1]}.{time[2]:0<9}", _stem(url))
+    stem = UNIX_TIME.sub(lambda time: f"{time[1]}.{time[2]:0<9}", stem_of(url))
     return [int(part) if place % 2 else part for place, part in enumerate(NUMBER.split(stem))]

@@ -124,6 +124,11 @@ def is_web(url: str) -> bool:
     return url[:8].lower().startswith(("http://", "https://"))
 
 
+def stem_of(url: str) -> str:
+    """Returns a file's name without its folder and suffix."""
+    return posixpath.splitext(posixpath.basename(url))[0]
+
+
 def suffix_of(url: str) -> str:
     """Returns a URL's lower-case suffix, ignoring a web URL's query. For an archive member, it is the member's."""
     if member := member_at(url):

@@ -40,15 +40,15 @@ PALETTE_OBJECTS = 255
 PNG_HEADER_BYTES = 33
 
 
-def colour_flow(flow: Float[np.ndarray, "2 H W"], max_px: float | None = None) -> UInt8[np.ndarray, "H W 3"]:
+def colour_flow(flow: Float[np.ndarray, "2 H W"]) -> UInt8[np.ndarray, "H W 3"]:
     """The flow on a colour wheel: hue is the direction, saturation the length.
 
-    Full saturation is at `max_px`, or at the 99th percentile of the length. Flow that is not finite is black.
+    Full saturation is at the 99th percentile of the length. Flow that is not finite is black.
     """
     finite = np.isfinite(flow).all(0)
     dx, dy = np.where(finite, flow, 0.0).astype(np.float32)
     length, degrees = cv2.cartToPolar(dx, dy, angleInDegrees=True)
-    scale = max_px if max_px is not None else max(float(np.percentile(length, 99)), 1e-3)
+    scale = max(float(np.percentile(length, 99)), 1e-3)
     saturation = np.clip(length / scale, 0, 1)
     hsv = np.stack([degrees, saturation, finite.astype(np.float32)], -1)
     return np.asarray(np.rint(cv2.cvtColor(hsv, cv2.COLOR_HSV2RGB) * 255), np.uint8)

@@ -14,7 +14,7 @@ from gwm.common.errors import GwmError, UnitError, as_gwm_error
 from gwm.common.limits import MAX_CORNERS
 from gwm.config import DecodeLimits
 from gwm.formats.rle import decode_mask, encode_mask
-from gwm.inputs.kinds import IMAGE_SUFFIXES, SIDE_FILES, suffix_of
+from gwm.inputs.kinds import IMAGE_SUFFIXES, SIDE_FILES, stem_of, suffix_of
 from gwm.inputs.legacy_names import escaped
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
@@ -63,11 +63,6 @@ def files_of(spec: str) -> dict[str, str]:
     if not files:
         raise UnitError("it has no mask image and no file of polygons")
     return files
-
-
-def stem_of(url: str) -> str:
-    """A file's name without folder and suffix."""
-    return posixpath.splitext(posixpath.basename(url))[0]
 
 
 def keys_of(name: str) -> Iterator[str]:

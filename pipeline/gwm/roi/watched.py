@@ -19,7 +19,7 @@ from gwm.common.errors import GwmError, UnitError, parsing
 from gwm.config import DecodeLimits, FrameSelection
 from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
-from gwm.inputs.kinds import Source
+from gwm.inputs.kinds import Source, stem_of
 from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.sources import unpacked
 from gwm.io import storage
@@ -160,7 +160,7 @@ class RegionsOfInterest:
             if without := users.pop(EVERY_INPUT, None):
                 say_once(f"gwm: decode.{option} has no file for {_some(without)}.")
             for key, own in users.items():
-                namesakes = [name for name in own if key in (posixpath.basename(name), files.stem_of(name))]
+                namesakes = [name for name in own if key in (posixpath.basename(name), stem_of(name))]
                 if len({*map(posixpath.dirname, namesakes)}) > 1:
                     say_once(f"gwm: decode.{option} has one file for {_some(namesakes)}, in several folders.")
 

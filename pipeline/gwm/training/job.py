@@ -29,6 +29,7 @@ from gwm.formats.flow_reader import (
 )
 from gwm.formats.migrate import is_of_former_cpu_config
 from gwm.formats.model import Model, write_segmenter
+from gwm.formats.model_folder import has_model
 from gwm.formats.record import DatasetRecord, closed_error, read_record, update_record
 from gwm.io import config_paths, storage
 from gwm.tracking.registered_model import copy_segmenter, is_builtin, is_named, model_folder
@@ -143,7 +144,7 @@ def start_of(config: TrainConfig, existing: DatasetRecord | None, flow: FlowData
     """Returns whether a training is new, resumed, already finished, or extended to more steps than it began with."""
     if existing is not None and _asks_for_more_steps(config, existing, flow):
         return "extended"
-    if _has_model(config.output):
+    if has_model(config.output):
         return "finished"
     return "new" if existing is None else "resumed"
 
@@ -163,14 +164,9 @@ def planned_training(config: TrainConfig) -> tuple[FlowDataset, int]:
     return flow, config.num_steps or default_steps(config, flow)
 
 
-def _has_model(folder: str) -> bool:
-    """Whether a folder holds a finished model."""
-    return storage.exists(storage.join(folder, CONFIG_FILE))
-
-
 def _opens_without_download(model: str) -> bool:
     """Whether a model can be opened without downloading or copying it."""
-    return not is_named(model) and _has_model(model)
+    return not is_named(model) and has_model(model)
 
 
 def _newest_checkpoint(output: str) -> Checkpoint | None:
@@ -228,7 +224,7 @@ def _asks_for_more_steps(config: TrainConfig, begun: DatasetRecord, flow: FlowDa
 def _reopen(job: Job[TrainConfig]) -> None:
     """Marks a finished training as unfinished so that it can be extended; copies its model to `step-N/`."""
     output = job.output.url
-    if not _has_model(output):
+    if not has_model(output):
         return
     if isinstance(Model.open(output).segmenter().head, TwoRegionHead):
         raise closed_error(output, f"initial_model={output}")

@@ -7,7 +7,7 @@ import pytest
 
 from gwm.formats import manifest
 from gwm.formats.dataset import Dataset
-from gwm.formats.manifest import ShardEntry, input_key, name_hash, shard_metadata
+from gwm.formats.manifest import ShardEntry, input_key, name_hash, shard_metadata, with_errors
 from gwm.io import storage
 
 
@@ -26,7 +26,7 @@ def write(dataset: Dataset, unit: str, num_rows: int = 2) -> ShardEntry:
 def test_names_are_hashed_the_same_for_ever() -> None:
     """Or a rerun with a newer version would do everything again."""
     assert name_hash("a/photo.jpg") == 10491148616225775466
-    assert input_key("a/photo.jpg", 1000, has_error=True).hex() == "6adff7fb140c9891e8030080"
+    assert with_errors(input_key("a/photo.jpg", 1000), [True]).hex() == "6adff7fb140c9891e8030080"
 
 
 def test_the_shards_are_the_truth_and_only_unknown_ones_are_read(

@@ -7,7 +7,7 @@ import pytest
 
 from gwm.common.errors import GwmError
 from gwm.config import SegmentConfig
-from gwm.formats.model import Model, open_object_finder, with_shared_weights
+from gwm.formats.model import Model, open_predictor, with_shared_weights
 from gwm_model.config import BackboneConfig, MergeConfig
 from gwm_model.networks.backbone import weights_digest
 
@@ -35,7 +35,7 @@ def test_a_model_tells_its_input_size_and_its_content(tiny_model, tmp_path):
     assert Model.open(tiny_model, has_served=True) == model  # read when it is needed
     larger = Model.open(tiny_model, (1.0, 1.5), has_served=True)
     assert larger.inputs.size == (48, 64)
-    finder = open_object_finder(config(input_scales=(1.0, 1.5)), larger, "cpu")
+    finder = open_predictor(config(input_scales=(1.0, 1.5)), larger, "cpu")
     assert finder.input_size == (48, 64)
 
 
@@ -82,7 +82,7 @@ def test_models_that_are_missing_or_wrong_are_one_sentence(tiny_model, tmp_path)
         Model.open(str(tmp_path / "half"))
     merge = MergeConfig(features="backbone", backbone=BackboneConfig(weights="/nowhere.safetensors"))
     with pytest.raises(GwmError, match=r"merge.backbone cannot be used"):
-        open_object_finder(config(merge=merge), Model.open(tiny_model), "cpu")
+        open_predictor(config(merge=merge), Model.open(tiny_model), "cpu")
 
 
 @pytest.mark.parametrize("scales", [(), (0.0,), (1.0, 5.0)])
@@ -94,7 +94,5 @@ def test_scales_that_mean_nothing_are_refused(scales):
 def test_a_cluster_reads_a_merging_backbone_from_the_output(dinov2_weights, tiny_model, s3, monkeypatch):
     merge = with_shared_weights(MergeConfig(features="backbone"), s3.url)
     monkeypatch.setattr("gwm_model.networks.backbone.published_dinov2", pytest.fail)
-    finder = open_object_finder(
-        SegmentConfig(images="", output="", merge=merge), Model.open(tiny_model), "cpu"
-    )
+    finder = open_predictor(SegmentConfig(images="", output="", merge=merge), Model.open(tiny_model), "cpu")
     assert weights_digest(finder.merger) == "b6648320fff2290b"

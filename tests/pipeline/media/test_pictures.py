@@ -22,7 +22,7 @@ from gwm.media.pictures import (
 def test_flow_colours_show_direction_and_length() -> None:
     flow = np.zeros((2, 1, 5), np.float32)
     flow[0, 0] = 4, -4, 1, 0, np.nan
-    right, left, slow, still, missing = colour_flow(flow, max_px=4.0)[0].tolist()
+    right, left, slow, still, missing = colour_flow(flow)[0].tolist()
     assert (right, left, still, missing) == ([255, 0, 0], [0, 255, 255], [255, 255, 255], [0, 0, 0])
     assert slow[0] == 255
     assert slow[1] > 150

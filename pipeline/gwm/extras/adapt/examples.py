@@ -28,6 +28,7 @@ from gwm.formats.model import (
     read_supervision,
     write_segmenter,
 )
+from gwm.formats.model_folder import has_model
 from gwm.formats.validation import GUIDE, read_validation, what_to_expect, write_validation
 from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed
@@ -36,7 +37,7 @@ from gwm.labels.truth.files import UNNAMED
 from gwm.labels.truth.objects import ImageObjects, ObjectTruth, cropped_objects
 from gwm.labels.truth.pairing import ROBOFLOW, Pairing
 from gwm.labels.truth.pictures import SAME_VIEW, Picture, image_at, likeness
-from gwm_model.config import CONFIG_FILE, InferencePrecision, Supervision
+from gwm_model.config import InferencePrecision, Supervision
 from gwm_model.detector.examples import Expectation, fit_to_boxes, outliner_for
 from gwm_model.detector.labels.boxes import BoxExample
 from gwm_model.detector.network import InstanceHead
@@ -89,7 +90,7 @@ def without_examples(model: Model) -> Segmenter:
     A fit that starts from an earlier fit could not be validated.
     """
     earlier = storage.join(model.url, WITHOUT_EXAMPLES)
-    if storage.exists(storage.join(earlier, CONFIG_FILE)):
+    if has_model(earlier):
         inform(f"gwm: the fit starts from {earlier}, so earlier examples count only if they are given again.")
         return Model.open(earlier).segmenter()
     if read_supervision(model.url) is None and not model.segmenter().is_fitted_to_boxes:

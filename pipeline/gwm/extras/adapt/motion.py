@@ -28,6 +28,7 @@ from gwm.formats import layouts, ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.flow_reader import FlowDataset, open_flow_dataset
 from gwm.formats.model import Model, fresh_segmenter, write_segmenter
+from gwm.formats.model_folder import has_model
 from gwm.formats.validation import read_validation, write_validation
 from gwm.inputs.kinds import Source
 from gwm.inputs.web import public_url
@@ -38,7 +39,7 @@ from gwm.training.batches import BatchLoader
 from gwm.training.job import begin_training, train_segmenter
 from gwm.training.sample_cache import SampleCache, nameless_file
 from gwm.training.validation import Validation, regions_of
-from gwm_model.config import CONFIG_FILE, ObjectiveConfig, OptimizerConfig, SegmenterConfig
+from gwm_model.config import ObjectiveConfig, OptimizerConfig, SegmenterConfig
 from gwm_model.inference.region_predictor import as_two_regions
 from gwm_model.learning.objective import training_loss
 from gwm_model.networks.general import general_probe
@@ -211,7 +212,7 @@ def train_config(
             start, optimizer = storage.join(work, "start"), OptimizerConfig()
             fresh = with_fresh_head(job.model.segmenter(), config.segmenter)
             segmenter = fresh.config
-            if not storage.exists(storage.join(start, CONFIG_FILE)):  # a rerun resumes from the same head
+            if not has_model(start):  # a rerun resumes from the same head
                 write_segmenter(fresh, ownership.mark_nested(start))
     output = storage.join(work, "model")
     return TrainConfig(

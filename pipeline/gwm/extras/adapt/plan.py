@@ -26,6 +26,7 @@ from gwm.formats.model import (
     check_precision,
     fresh_segmenter,
 )
+from gwm.formats.model_folder import has_model
 from gwm.formats.record import DatasetRecord, read_record
 from gwm.inputs.files import READ_AT_ONCE
 from gwm.inputs.kinds import Source
@@ -37,7 +38,7 @@ from gwm.resume.moves import change_since_training, follow_inputs, listing_diges
 from gwm.roi import RegionsOfInterest
 from gwm.tracking.registered_model import model_folder
 from gwm.training.recipe import as_recorded
-from gwm_model.config import CONFIG_FILE, ObjectiveConfig
+from gwm_model.config import ObjectiveConfig
 from gwm_model.extras.adapt.examples import Example
 from gwm_model.images import anchor_positions
 
@@ -100,7 +101,7 @@ def plan_learning(
     job, objective = open_job(config, labels.digest, first)
     follow_inputs(job.output.url, config.images, first)
     job.check_output()
-    if storage.exists(storage.join(job.output.url, CONFIG_FILE)):
+    if has_model(job.output.url):
         if sources is None:
             say_if_outdated(job.config, first)
         return LearningPlan(job=job, objective=objective, is_finished=True)
@@ -141,7 +142,7 @@ def check_rerun(config: AdaptConfig, sources: Iterable[Source]) -> None:
     first = [*islice(sources, READ_AT_ONCE)]
     job, _ = open_job(config, read_examples(config).digest, first)
     job.check_output(unknown=["images"] * follow_inputs(job.output.url, config.images, first, writes=False))
-    if storage.exists(storage.join(job.output.url, CONFIG_FILE)):
+    if has_model(job.output.url):
         say_if_outdated(job.config, first)
 
 

@@ -21,6 +21,7 @@ from gwm.extras.adapt.plan import inputs_of
 from gwm.extras.distill.layout import DISTILLATION
 from gwm.formats import ownership
 from gwm.formats.model import Model
+from gwm.formats.model_folder import has_model
 from gwm.formats.record import read_record, update_record
 from gwm.formats.validation import FEW_OBJECTS
 from gwm.inputs.files import READ_AT_ONCE
@@ -30,7 +31,6 @@ from gwm.labels.truth.objects import ObjectTruth, check_num_classes
 from gwm.resume.moves import follow_inputs, listing_digest, stamps_digest
 from gwm.roi import RegionsOfInterest
 from gwm.tracking.registered_model import is_builtin, model_folder
-from gwm_model.config import CONFIG_FILE
 from gwm_model.detector.compact.scale import SCALE
 from gwm_model.detector.objects import Category
 from gwm_model.postprocessing.boxes import size
@@ -84,7 +84,7 @@ class DistillPlan:
     @property
     def is_finished(self) -> bool:
         """Whether the detector is written."""
-        return storage.exists(storage.join(self.config.output, CONFIG_FILE))
+        return has_model(self.config.output)
 
     def work_url(self, *parts: str) -> str:
         """Returns the URL of something that is needed only until the detector is finished."""

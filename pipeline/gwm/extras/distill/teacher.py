@@ -21,13 +21,14 @@ from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import MaskRow, mask_rows
 from gwm.formats.model import Model, builtin_segmenter, write_segmenter
+from gwm.formats.model_folder import has_model
 from gwm.formats.objects import ObjectRecord
 from gwm.formats.record import read_record
 from gwm.formats.rle import decode_in_box
 from gwm.io import storage
 from gwm.masks.job import masks_job, write_masks
 from gwm.resume.to_do import JobInputs
-from gwm_model.config import CONFIG_FILE, RefineConfig
+from gwm_model.config import RefineConfig
 from gwm_model.detector.compact.labels import (
     BACKGROUND_CONFIDENCE,
     WITH_EXAMPLES,
@@ -125,7 +126,7 @@ def existing_teacher(plan: DistillPlan) -> Model | None:
     if given and (plan.labels.objects is None or is_fitted):
         return given
     url = plan.teacher_url
-    return Model.open(url) if storage.exists(storage.join(url, CONFIG_FILE)) else None
+    return Model.open(url) if has_model(url) else None
 
 
 def obtain_teacher(run: Run, plan: DistillPlan, examples: BoxedExamples | None) -> Model:

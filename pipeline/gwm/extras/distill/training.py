@@ -28,13 +28,13 @@ from gwm.extras.distill.training_set import (
 from gwm.formats import ownership
 from gwm.formats.checkpoints import TrainingState
 from gwm.formats.model import Model, write_segmenter
+from gwm.formats.model_folder import has_model
 from gwm.io import storage
 from gwm.io.listing import in_order
 from gwm.tracking.mlflow_logger import MlflowLogger
 from gwm.training.log import Listener, TrainingLog
 from gwm.training.ranks import Ranks
 from gwm.training.steps import StepLoop, Trained, WorkerJob
-from gwm_model.config import CONFIG_FILE
 from gwm_model.detector.compact.loss import Batch
 from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.compact.network import CompactNetwork
@@ -284,7 +284,7 @@ def train_co_teacher(
 ) -> Model:
     """Trains the same network briefly on a part of the sample, unless an earlier run has. MLflow gets no curves."""
     folder = ownership.mark_nested(storage.join(config.output, CO_TEACHER))
-    if not storage.exists(storage.join(folder, TRAINED, CONFIG_FILE)):
+    if not has_model(storage.join(folder, TRAINED)):
         pieces = store_training_set(run, WritePieces(sample, detector, folder))
         config = replace(
             config, output=folder, num_steps=math.ceil(CO_TEACHER_STEPS_SHARE * config.num_steps)

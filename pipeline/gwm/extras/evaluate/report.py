@@ -8,7 +8,6 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
-import pyarrow.parquet as pq
 
 from gwm.config import EvaluateConfig
 from gwm.engine.executor import Executor
@@ -82,12 +81,6 @@ def left_out_and_missing(summary: Mapping[str, Any]) -> dict[str, str]:
     """Returns a report's facts on the examples that were not scored and the images without a mask, if there are any."""
     labels = {"examples_left_out": "examples left out", "missing_masks": "images without a mask"}
     return {label: f"{summary[name]:,}" for name, label in labels.items() if summary.get(name)}
-
-
-def read_score_table(url: str) -> pa.Table:
-    """Reads scores.parquet from an output folder of `gwm evaluate`."""
-    with storage.open_read(storage.join(url, "scores.parquet")) as file:
-        return pq.read_table(file)
 
 
 def frame_scores(table: pa.Table) -> dict[Frame, float]:

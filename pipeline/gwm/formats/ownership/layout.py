@@ -7,11 +7,11 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from gwm.formats.model_folder import has_model
 from gwm.formats.ownership import files, receipts
 from gwm.formats.ownership.receipts import RECORD
 from gwm.io import storage
 from gwm.io.listing import in_order
-from gwm_model.config import CONFIG_FILE
 
 UUID = r"[0-9a-f]{8}-[0-9a-f]{4}-5[0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{12}"
 HASH = r"[0-9a-f]{12,64}"
@@ -70,7 +70,7 @@ def check_output(output: str, layout: Layout, *, has_begun: bool = False) -> Non
     ):
         if is_foreign:
             raise files.InTheWayError(storage.join(output, path))
-    if layout.temporary and not storage.exists(storage.join(output, CONFIG_FILE)):
+    if layout.temporary and not has_model(output):
         check_nested_outputs(output, layout)
 
 

@@ -23,7 +23,7 @@ from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import ShardEntry, content_digest
 from gwm.formats.masks import MaskRow, mask_rows
-from gwm.formats.objects import CLASS_COLUMNS, NO_TRACK, columns_to_read, objects_in
+from gwm.formats.objects import NO_TRACK, columns_to_read, objects_in
 from gwm.formats.side_files import CLIPS, side_url
 from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed
@@ -115,10 +115,7 @@ class SummariseVideo(Stage[VideoFiles, VideoSummary]):
             first_row=video.first_row() if is_in_archive else MaskRow(source=video.name, frame_index=0),
             activity=collect_activity(video, self._config.events, self._config.decode),
         )
-        content = asdict(summary)
-        for column in CLASS_COLUMNS:  # they are empty, and earlier versions cannot read a row with them
-            del content["first_row"][column]
-        ownership.write_bytes(unit.summary_url, storage.encode_json(content), ownership.proven)
+        ownership.write_bytes(unit.summary_url, storage.encode_json(asdict(summary)), ownership.proven)
         yield summary
 
 
