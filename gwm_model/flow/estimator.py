@@ -1,6 +1,6 @@
 """Optical flow between the frames of a clip, for several frame gaps at once."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Literal, Protocol, cast
 
 import cv2
@@ -40,6 +40,8 @@ class FlowEstimator:
 
     def __init__(self, pair_flow: PairFlow):
         self._pair_flow = pair_flow
+        self.on_progress: Callable[[float], None] | None = None
+        """Gets the completed fraction of a call, after each pair of frames."""
 
     @property
     def weights_sha256(self) -> str | None:
@@ -81,8 +83,11 @@ class FlowEstimator:
         flows = {gap: torch.full(size, torch.nan, device=frames.device) for gap in gaps}
         wanted = [(gap, row, t) for gap in flows for row, t in enumerate(own) if 0 <= t + gap < len(frames)]
         pairs = [(t, t + gap) for gap, _, t in wanted]
-        for (gap, row, _), flow in zip(wanted, self._pair_flow(frames, pairs), strict=True):
+        estimated = zip(wanted, self._pair_flow(frames, pairs), strict=True)
+        for number, ((gap, row, _), flow) in enumerate(estimated, 1):
             flows[gap][row] = flow
+            if self.on_progress is not None:
+                self.on_progress(number / len(pairs))
         return flows
 
 

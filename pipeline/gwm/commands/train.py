@@ -12,6 +12,7 @@ from gwm.engine.bottleneck import of_training
 from gwm.engine.job_run import engine_of
 from gwm.engine.marking import marks_output
 from gwm.engine.progress import write_summary
+from gwm.engine.resources import beside_caller
 from gwm.engine.run import Run, SharedOptions, open_run, uses_ray
 from gwm.extras.evaluate.validation_images import ValidationImages
 from gwm.formats import layouts, ownership
@@ -62,6 +63,7 @@ class TrainingResult:
 @marks_output
 def train(config: TrainConfig) -> dict[str, Any]:
     """Trains a segmenter on a flow dataset; returns the summary. A rerun resumes from the last checkpoint."""
+    config = beside_caller(config)
     recorded_url = read_validation_images(config.output)
     images, validation_warning = validation_images(config, recorded_url)
     training = begin_training(replace(config, validation=config.validation or recorded_url))

@@ -12,7 +12,7 @@ import re
 import sys
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache
 from threading import Event, Thread
@@ -269,6 +269,15 @@ class Progress:
         for progress in cls._open[-1:]:
             progress._fractions[name] = min(0.99, fraction)
             progress._show()
+
+    @classmethod
+    def planned(cls, input_units: Sequence[int]) -> None:
+        """Tells the innermost progress bar into how many units a worker has split each of some inputs."""
+        for progress in cls._open[-1:]:
+            progress._note_plans(input_units)
+
+    def _note_plans(self, input_units: Sequence[int]) -> None:
+        """Does nothing, because the total was given. A subclass may estimate it from the plans."""
 
     def ended(self, name: str) -> None:
         """Counts the named task as done, in place of the fraction that it has reported."""

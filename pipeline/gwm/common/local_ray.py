@@ -47,7 +47,29 @@ def is_running() -> bool:
     return ray is not None and ray.is_initialized()
 
 
+def is_worker() -> bool:
+    """Whether this process runs a task or an actor of Ray."""
+    ray = sys.modules.get("ray")
+    return (
+        ray is not None and ray.is_initialized() and ray.get_runtime_context().worker.mode == ray.WORKER_MODE
+    )
+
+
+def reserved() -> dict[str, float]:
+    """Returns the CPUs and GPUs that this process holds as a Ray worker, such as a trial of Tune; else nothing.
+
+    A command that is called there computes with them. Workers of its own might wait for ever for what it holds.
+    """
+    held = sys.modules["ray"].get_runtime_context().get_assigned_resources() if is_worker() else {}
+    return {name: held[name] for name in ("CPU", "GPU") if held.get(name)}
+
+
 def is_one_machine(at: ClusterPlacement) -> bool:
-    """Whether the job has only this machine: no cluster is named, and any running Ray was started by gwm."""
-    named = at.address or os.environ.get("RAY_ADDRESS")
-    return not named and (is_own or not is_running())
+    """Whether the job has only this machine, or of it only what this process has `reserved`.
+
+    That is so if no cluster is named, and any running Ray was started by gwm. A worker inherits RAY_ADDRESS, so there
+    it names none.
+    """
+    if at.address:
+        return False
+    return bool(reserved()) or (not os.environ.get("RAY_ADDRESS") and (is_own or not is_running()))

@@ -17,8 +17,10 @@ from typing import Any, cast
 import joblib
 
 from gwm.common.errors import GwmError
+from gwm.common.local_ray import reserved
 from gwm.common.placement import ClusterPlacement, StagePlacement, TaskPlacement
 from gwm.engine.device_faults import after_device_fault, is_fault_of_device
+from gwm.engine.failures import starts_again
 from gwm.engine.resources import torch_device
 from gwm.engine.stage import Stage, kept_together
 from gwm.resume.units import Ended, Outcome, Postponed, unbundled
@@ -29,7 +31,7 @@ Pending = Iterable[Any] | Callable[[], Iterable[Any]]
 """The units to do, or a function that lists those that are still to do. Only a function allows retries."""
 
 UNITS_COUNTED = 2_500
-"""Without Ray, this many units are listed before the first one runs, so that progress knows the total."""
+"""This many units are listed without waiting for a result, so that progress knows the total."""
 MAX_ROUNDS_WITHOUT_PROGRESS = 5
 """A healthy worker that starts late may get no unit in the first rounds."""
 FAILURES_OF_A_FAULTY_DEVICE = 3
@@ -67,12 +69,30 @@ class Executor:
         faulty_devices = Counter[str]()
         limits = self.placement if isinstance(self.placement, ClusterPlacement) else ClusterPlacement()
         results = with_retries(
-            lambda: self.run_once(stages, pending() if callable(pending) else pending, faulty_devices),
+            lambda: self._run_round(stages, pending, faulty_devices),
             faulty_devices,
             limits.no_progress_timeout_s,
             may_retry=callable(pending),
         )
         return _with_failure_limit(results, limits.watched_units)
+
+    def _run_round(
+        self, stages: Stages, pending: Pending, faulty_devices: Mapping[str, int]
+    ) -> Iterator[Any]:
+        """Runs the stages, and again if Ray's workers were too slow to start and the units that are left are known."""
+        knows_units_left = callable(pending) or isinstance(pending, Sequence)
+        for num_starts in count(1):
+            try:
+                for result in self.run_once(
+                    stages, pending() if callable(pending) else pending, faulty_devices
+                ):
+                    knows_units_left = callable(pending)
+                    yield result
+            except Exception as error:
+                if not (knows_units_left and starts_again(error, num_starts)):
+                    raise
+            else:
+                return
 
     def run_single(self, stage: Stage[Any, Any], unit: object) -> Any:
         """Runs a stage with a network on one unit of work, and so on only one worker; returns its result."""
@@ -150,7 +170,8 @@ class _LocalWorker:
 
     def _load(self) -> None:
         if not self._is_loaded:
-            self._stage.load(self._device, joblib.cpu_count(only_physical_cores=True))
+            num_cpus = reserved().get("CPU") or joblib.cpu_count(only_physical_cores=True)
+            self._stage.load(self._device, max(1, int(num_cpus)))
             self._is_loaded = True
 
     def _do(self, unit: object) -> Iterator[Any]:

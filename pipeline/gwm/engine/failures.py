@@ -11,6 +11,7 @@ import warnings
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from gwm.common.console import say
 from gwm.common.errors import GwmError, causes_of, missing_package
 
 if TYPE_CHECKING:
@@ -32,7 +33,18 @@ MAX_TRAIN_FAILURES = 3
 ROWS_AHEAD = 64
 """How many rows a running task may produce before they are consumed. Stages after planning have one row a task."""
 
+MAX_STARTS = 3
+"""How often a job is begun on a cluster that gives up on its workers because they start too slowly."""
+
+START_TIMEOUT_S = 600
+"""How long each process of a local Ray may take to start. Ray's own limits, from 30 s, are too short under load."""
+
 LOCAL_ENVIRONMENT = {
+    "RAY_gcs_server_port_wait_time_s": str(START_TIMEOUT_S),
+    "RAY_agent_register_timeout_ms": str(1000 * START_TIMEOUT_S),
+    "RAY_worker_register_timeout_seconds": str(START_TIMEOUT_S),
+    # With Ray's default of 15, a worker gets a thirtieth of the time of any other busy process.
+    "RAY_worker_niceness": "0",
     # Ray kills the newest task when memory runs out and, by default, repeats it without end.
     "RAY_task_oom_retries": str(MAX_TASK_RETRIES),
     # Nobody announces the loss of this machine, and the watcher takes seconds to start.
@@ -85,6 +97,19 @@ def set_data_context(context: "DataContext", no_progress_timeout_s: float) -> No
     warnings.filterwarnings("ignore", message="The minimum number of concurrent actors")
 
 
+def is_slow_start(error: BaseException) -> bool:
+    """Whether Ray has given up on an actor, because its processes did not start within the cluster's time limit."""
+    return any("worker startup repeatedly failed" in str(cause) for cause in causes_of(error))
+
+
+def starts_again(error: BaseException, num_starts: int) -> bool:
+    """Whether work that has ended with this error, after so many starts, is to be started again. If so, it says so."""
+    if num_starts >= MAX_STARTS or not is_slow_start(error):
+        return False
+    say("gwm: a Ray worker did not start in time, so gwm tries again. Its machine may be busy.")
+    return True
+
+
 def failure_sentence(error: BaseException) -> GwmError | None:
     """Returns a GwmError that explains a failure of Ray, or None if the error is not such a failure."""
     from ray.data.exceptions import ExecutionTimeoutError
@@ -92,6 +117,11 @@ def failure_sentence(error: BaseException) -> GwmError | None:
 
     if isinstance(error, ExecutionTimeoutError):
         return GwmError(_no_progress(str(error)))
+    if is_slow_start(error):
+        return GwmError(
+            "Ray's workers did not start in time; their machines may be too busy. Completed work is saved. Run the "
+            "command again, or start the cluster with a higher RAY_worker_register_timeout_seconds."
+        )
     if isinstance(error, OutOfMemoryError):
         return GwmError(
             "Workers were repeatedly killed because their machine ran out of memory. Completed shards are saved. "

@@ -25,13 +25,15 @@ from threading import Event, Thread
 from typing import Any
 
 import pyarrow as pa
-import ray
 import ray.data
 from ray.data import Datasource
 from ray.data.block import Block, BlockMetadata
 from ray.data.datasource import ReadTask
 
 from gwm.common.errors import GwmError
+from gwm.engine.executor import UNITS_COUNTED
+from gwm.engine.failures import is_slow_start
+from gwm.engine.pools import Pool, cluster_resources
 from gwm.resume.units import Ended, Input
 
 MAX_PAGE_INPUTS = 64
@@ -51,6 +53,8 @@ RESULTS_OF_A_DATASET = 100_000
 SECONDS_BETWEEN_COUNTS = 5.0
 MOST_TOGETHER = 6
 """The most units that share a task: 1,536 images of a large job, whose 520 MB of pixels fill `MOST_TASK_BYTES`."""
+TASK_S = 20.0
+"""Several units share a task only if the network does them all in this time, so that a job's end waits for none."""
 TASKS_WATCHED = 16
 """Units share tasks if each of so many latest tasks of the network had room for them."""
 FIRST_RESULTS = 32
@@ -63,7 +67,9 @@ class Feed:
     A row has a pickled batch of `units`, the `position` after it, and how many of their results go on `together`.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, pool: Pool | None = None) -> None:
+        """`pool` runs the stage with the network, if there is one."""
+        self._pool, self._task_bytes = pool, 0.0
         self._pages, self._limit_file = folder / "units", folder / "limit"
         self._pages.touch()
         self._starts: list[tuple[int, int]] = []
@@ -75,17 +81,18 @@ class Feed:
 
     @staticmethod
     @contextmanager
-    def of(units: Iterable[Any]) -> Iterator["Feed"]:
+    def of(units: Iterable[Any], pool: Pool | None = None) -> Iterator["Feed"]:
         """Yields a `Feed`, while a background thread writes the units of work to its temporary file."""
         with TemporaryDirectory(prefix="gwm-") as folder:
-            feed = Feed(Path(folder))
+            feed = Feed(Path(folder), pool)
             writer = Thread(target=feed.write_pages, args=[units], name="gwm-inputs", daemon=True)
             writer.start()
             try:
                 yield feed
-            except GeneratorExit:  # the next round lists the same inputs, which one thread at a time can do
-                feed.stop()
-                writer.join()
+            except BaseException as error:
+                if isinstance(error, GeneratorExit) or is_slow_start(error):
+                    feed.stop()
+                    writer.join()  # the next round lists the same inputs, which one thread at a time can do
                 raise
             finally:
                 feed.stop()
@@ -121,15 +128,22 @@ class Feed:
             if limit > self._limit:
                 self._set_limit(limit)
 
-    def note_room(self, num_units: int) -> None:
-        """Notes for how many units like its own a task of the network had the time and the memory."""
-        self._rooms.append(min(num_units, MOST_TOGETHER))
+    def note_cost(self, unit_bytes: float, unit_s: float) -> None:
+        """Notes the size and the time of a unit in the network, and so for how many such units a task has room."""
+        self._count_cluster()
+        room = min(MOST_TOGETHER, self._task_bytes / unit_bytes, TASK_S / max(unit_s, 1e-6))
+        self._rooms.append(max(1, int(room)))
+
+    def _count_cluster(self) -> None:
+        """Renews now and then what depends on the cluster's machines. A job may begin before the first has joined."""
+        if time.monotonic() - self._counted_s >= SECONDS_BETWEEN_COUNTS:
+            num_cpus = int(cluster_resources().get("CPU", 0))
+            self._units_ahead = max(MIN_UNITS_AHEAD, UNITS_AHEAD_OF_A_CPU * num_cpus)
+            self._task_bytes = self._pool.task_bytes() if self._pool else 0.0
+            self._counted_s = time.monotonic()
 
     def _inputs_ahead(self, *, is_start: bool) -> int:
-        if time.monotonic() - self._counted_s >= SECONDS_BETWEEN_COUNTS:
-            num_cpus = int(ray.cluster_resources().get("CPU", 0))  # type: ignore[no-untyped-call]
-            self._units_ahead = max(MIN_UNITS_AHEAD, UNITS_AHEAD_OF_A_CPU * num_cpus)
-            self._counted_s = time.monotonic()
+        self._count_cluster()
         units_each = max(1.0, self._num_results / max(1, self._reached))
         return max(
             MIN_INPUTS_AHEAD, int(self._units_ahead / units_each) // (UNITS_AHEAD_OF_A_CPU if is_start else 1)
@@ -162,7 +176,7 @@ class Feed:
 
             try:
                 for unit in units:
-                    if number == MAX_PAGE_INPUTS:
+                    if number == UNITS_COUNTED:
                         self._has_result.wait(LONGEST_REST_S)
                     if self._is_over.is_set():
                         return

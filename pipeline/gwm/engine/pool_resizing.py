@@ -1,67 +1,142 @@
-"""Keeps a running Ray dataset to its job's share of the cluster. Ray has no public way to do this.
+"""Sizes a running Ray dataset by its work, up to its job's share of the cluster. Ray has no public way to do this.
 
-By its own rules, Ray Data gives the oldest dataset all that it asks for, and never takes a busy worker away. So the
-share replaces the dataset's budget of resources, and decides the size of its pool.
+By its own rules, Ray Data gives the oldest dataset all that it asks for, never takes a busy worker away, and asks for
+twice the machines whenever half of its budget is reserved, even by idle workers. So this module replaces both of a
+dataset's autoscalers. Import it only if `ray_hooks.OF_POOLS` are there, and list there every private name that it uses.
 """
 
 import math
 import time
+from collections import deque
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from ray.data import DataContext
+import ray
+from ray.data import DataContext, ExecutionResources
 from ray.data._internal.actor_autoscaler import ActorPoolScalingRequest
 from ray.data._internal.execution.backpressure_policy import BackpressurePolicy
 from ray.data._internal.execution.execution_callback import ExecutionCallback
 
-if TYPE_CHECKING:
-    from gwm.engine.pools import Pool, Share
+from gwm.engine import ray_hooks
+from gwm.engine.machine_requests import MachineRequest
+from gwm.engine.pools import Pool
+from gwm.engine.shares import Claim, Share
 
-SECONDS_BETWEEN_COUNTS = 2.0
-SETTING = "gwm_pool"
+SECONDS_BETWEEN_LOOKS = 2.0
+"""How often a job compares its work with its workers, and counts its share."""
+LOOKS_WATCHED = 30
+"""A job keeps what it has wanted at any of so many latest looks, so a worker ends after an idle minute."""
+SETTING = "gwm_share"
+"""The name under which a dataset's context carries its `Share`."""
 
 
-def add_to(context: DataContext, pool: "Pool") -> None:
-    """Makes the dataset of this context follow the pool's share, once it runs."""
-    context.set_config(SETTING, pool)
+def keep_to_share(context: DataContext, pool: Pool) -> None:
+    """Makes the dataset of this context follow its work and its share, once it runs."""
+    context.set_config(SETTING, Share(pool))
     context.custom_execution_callback_classes = [*context.custom_execution_callback_classes, _Installer]
 
 
 class _Installer(ExecutionCallback):
     def before_execution_starts(self, executor: Any) -> None:
-        with suppress(AttributeError):
-            resizer = _Resizer(executor)
-            executor._backpressure_policies.append(resizer)
-            executor._actor_autoscaler = resizer
-            executor._resource_manager._get_total_resources = resizer.total_resources
+        if not ray_hooks.OF_POOLS.are_there(executor):
+            return
+        resizer = _Resizer(executor)
+        executor._cluster_autoscaler.on_executor_shutdown()
+        executor._cluster_autoscaler = executor._actor_autoscaler = resizer
+        executor._backpressure_policies.append(resizer)
 
 
 class _Resizer(BackpressurePolicy):
-    """Takes the place of a dataset's actor autoscaler, and holds back tasks until surplus workers are idle."""
+    """Takes the place of a dataset's autoscalers, and holds back tasks until surplus workers are idle."""
 
     def __init__(self, executor: Any) -> None:
-        super().__init__(executor._data_context, executor._topology, executor._resource_manager)
-        self._pool: Pool = executor._data_context.get_config(SETTING)
-        self._rays_total = executor._resource_manager._get_total_resources
-        self._share: Share = self._pool.share()
-        self._counted_s = -math.inf
+        context = executor._data_context
+        super().__init__(context, executor._topology, executor._resource_manager)
+        self._states, self._manager = executor._topology, executor._resource_manager
+        self._share: Share = context.get_config(SETTING)
+        self._pool = pool = self._share.pool
+        (self._network,) = (op for op in self._states if op.get_autoscaling_actor_pools())
+        (self._workers,) = self._network.get_autoscaling_actor_pools()
+        self._size: int = self._workers.current_size()
+        """The number of workers that the pool is to have."""
+        self._wanted_workers = deque([self._size], maxlen=LOOKS_WATCHED)
+        self._wanted_cpus = deque[float](maxlen=LOOKS_WATCHED)
+        self._looked_s = -math.inf
+        labels = context.execution_options.label_selector or {}
+        worker = {"CPU": pool.num_cpus or 1.0} | ({"GPU": pool.num_gpus} if pool.num_gpus else {})
+        self._more_workers = MachineRequest(worker, labels)
+        self._more_cpus = MachineRequest({"CPU": 1.0}, labels)
 
-    def total_resources(self) -> Any:
+    def get_total_resources(self) -> Any:
         """Returns the resources that Ray divides among the dataset's stages."""
-        return self._rays_total().copy(**self._share.resources)
+        return ExecutionResources.from_resource_dict(self._share.resources)
 
     def can_add_input(self, op: Any) -> bool:
         """Whether a stage may start a task. While a pool is too large, it gets fewer tasks than it has workers."""
-        size = self._share.num_workers
-        pools = op.get_autoscaling_actor_pools()
-        return all(pool.current_size() <= size or pool.num_tasks_in_flight() < size for pool in pools)
+        if op is not self._network or self._workers.current_size() <= self._size:
+            return True
+        return bool(self._workers.num_tasks_in_flight() < self._size)
 
     def try_trigger_scaling(self) -> None:
-        """Starts the workers that the share lacks, or ends idle ones beyond it. Ray calls this between its steps."""
-        if time.monotonic() - self._counted_s >= SECONDS_BETWEEN_COUNTS:
-            self._share, self._counted_s = self._pool.share(), time.monotonic()
-        for op, state in self._topology.items():
-            for pool in op.get_autoscaling_actor_pools():
-                has_work_left = not op._inputs_complete or state.total_enqueued_input_blocks()
-                size = self._share.num_workers if has_work_left else 0
-                pool.scale(ActorPoolScalingRequest(delta=size - pool.current_size(), force=True))
+        """Starts the workers that the pool lacks, or ends idle ones. Ray calls this between its steps."""
+        if time.monotonic() - self._looked_s >= SECONDS_BETWEEN_LOOKS:
+            self._follow_work()
+            self._ask_for_machines()
+            self._looked_s = time.monotonic()
+        has_work_left = not self._network._inputs_complete or self._queued(self._network)
+        if change := (self._size if has_work_left else 0) - self._workers.current_size():
+            starting = {*self._workers.get_pending_actor_refs()}
+            self._workers.scale(ActorPoolScalingRequest(delta=change, force=True))
+            # Ray Data only forgets a worker that has not started. Its first call would keep it waiting for a machine.
+            for first_call in starting.difference(self._workers.get_pending_actor_refs()):
+                ray.cancel(first_call)
+
+    def on_executor_shutdown(self) -> None:
+        """Gives up the share and the requests for machines."""
+        self._share.leave()
+        with suppress(Exception):  # the cluster may be gone
+            self._more_workers.withdraw()
+            self._more_cpus.withdraw()
+
+    def _queued(self, op: Any) -> int:
+        """Returns the number of a stage's tasks that wait to be started."""
+        return int(self._states[op].total_enqueued_input_blocks())
+
+    def _follow_work(self) -> None:
+        """Claims what the running and the queued tasks need, and sizes the pool for them within the share."""
+        self._wanted_workers.append(self._workers.num_tasks_in_flight() + self._queued(self._network))
+        queued_cpus = sum(self._queued(op) * op.min_scheduling_resources().cpu for op in self._states)
+        self._wanted_cpus.append(self._manager.get_global_usage().cpu + queued_cpus)
+        num_workers, held = max(1, *self._wanted_workers), self._manager.get_global_running_usage()
+        wanted = {"CPU": max(self._wanted_cpus), "GPU": num_workers * self._pool.num_gpus}
+        self._share.renew(
+            Claim(
+                held={"CPU": held.cpu, "GPU": held.gpu},
+                wanted=self._pool.within_limits(wanted),
+                is_starting=self._workers.num_pending_actors() > 0,
+            )
+        )
+        self._size = min(num_workers, self._pool.room_in(self._share.resources))
+
+    def _ask_for_machines(self) -> None:
+        """Asks for what holds up the last stage at which tasks queue; the stages before it only wait for that one."""
+        slowest = next((op for op in reversed(self._states) if self._queued(op)), None)
+        self._more_workers.note_lack(self._lacking_workers() if slowest is self._network else 0)
+        self._more_cpus.note_lack(0 if slowest in (None, self._network) else self._lacking_cpus(slowest))
+
+    def _lacking_workers(self) -> int:
+        """Returns how many more workers the queue could keep busy, at most as many as there are, if all are busy."""
+        size = self._workers.current_size()
+        if self._workers.num_pending_actors() or self._workers.num_idle_actors() or size != self._size:
+            return 0
+        allowed = self._pool.room_in(self._pool.limits) - size
+        return max(0, min(self._queued(self._network), self._size, allowed))
+
+    def _lacking_cpus(self, op: Any) -> int:
+        """Returns how many more CPUs a stage's queue could keep busy, at most as many as there are, if it has none."""
+        budget, each = self._manager.get_budget(op), op.min_scheduling_resources().cpu
+        if budget is None or budget.cpu >= each:
+            return 0
+        own = self._share.resources["CPU"]
+        allowed = max(0.0, self._pool.limits["CPU"] - own)
+        return math.ceil(min(self._queued(op) * each, max(1.0, own), allowed))

@@ -2,7 +2,7 @@
 
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from types import TracebackType
@@ -197,6 +197,8 @@ class JobProgress(Progress):
         self._output = output
         self._totals: UnitTotals | None = None
         self._num_inputs: int | None = None
+        self._plans: list[int] = []
+        """The number of units of each of the first inputs that Ray's workers have planned."""
         self._photographs_each = 0.0
         """The mean number of images in a unit if all remaining inputs are still images, or else 0."""
         self._metrics = JobMetrics(command)
@@ -231,10 +233,7 @@ class JobProgress(Progress):
 
     def reach(self, done: int, **fields: Field) -> None:
         """Sets how many units of work are done, and updates the estimated total and Ray's metrics."""
-        if self._totals is not None and self._num_inputs is not None:
-            self._total = max(
-                done, units_in_all(self._totals.input_units, self._totals.num_inputs, self._num_inputs)
-            )
+        self._estimate_total(done)
         if self._totals is not None and not self._totals.units["done"]:
             self._rate = Rate()  # what earlier runs have done says nothing of the time left
         super().reach(done, **fields)
@@ -244,6 +243,20 @@ class JobProgress(Progress):
         )
         if self._totals is not None:
             self._metrics.count(self._totals)
+
+    def _note_plans(self, input_units: Sequence[int]) -> None:
+        self._plans += input_units
+        self._estimate_total(self._done)
+        self._show()
+
+    def _estimate_total(self, done: int) -> None:
+        """Estimates the total once all inputs are listed: from those with results, or the planned ones if more."""
+        if self._totals is None or self._num_inputs is None:
+            return
+        with_results = self._totals.num_inputs, self._totals.input_units
+        num_seen, num_units = max(with_results, (len(self._plans), sum(self._plans)))
+        if num_seen or not self._num_inputs:
+            self._total = max(done, units_in_all(num_units, num_seen, self._num_inputs))
 
     def counted(self, totals: UnitTotals, inputs: Iterable[Input | Outcome]) -> Iterator[Input | Outcome]:
         """Yields a job's inputs as they are listed, and records their number at the end to estimate the total.
@@ -262,6 +275,7 @@ class JobProgress(Progress):
         if self._num_inputs is None:
             self._photographs_each = num_photographs / kinds["image"] if {*kinds} == {"image"} else 0.0
             self._num_inputs = num_inputs
+            self._estimate_total(self._done)
             if folder and not self.frames_were_asked:
                 count = "a folder" if kinds["frames"] == 1 else f"{kinds['frames']:,} folders"
                 say_once(

@@ -2,7 +2,7 @@
 
 import math
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from threading import Event, Lock, Thread
@@ -13,6 +13,7 @@ import ray
 from gwm.common.console import Progress
 from gwm.engine.gpu_use import report_from_worker
 from gwm.engine.shared_state import shared_state
+from gwm.resume.units import unbundled, unit_of
 
 SECONDS_BETWEEN_REPORTS = 2.0
 """The interval between a worker's reports. After STARTING_S, a unit that ends sooner, as on a GPU, reports nothing."""
@@ -60,6 +61,13 @@ class ProgressRelay:
             if has_sent:
                 put(0.0, "")
 
+    def report_plans(self, made: Iterable[object]) -> None:
+        """Tells the driver how many units the inputs have whose first units a worker has just planned."""
+        units = filter(None, map(unit_of, unbundled(made)))
+        if input_units := [unit.input_units for unit in units if unit.input_units]:
+            with suppress(Exception):
+                shared_state().add_plans.remote(self.name, input_units)
+
     def announce_worker(self) -> None:
         """Tells the driver that Ray has started this worker with a neural network, and from now on its GPU's use."""
         with suppress(Exception):
@@ -77,11 +85,13 @@ class ProgressRelay:
 
         def receive() -> None:
             with lock, suppress(Exception):
-                for unit, fraction in ray.get(
-                    state.take_reports.remote(self.name), timeout=TIMEOUT_S
-                ).items():
-                    if not is_over.is_set():
-                        Progress.within_unit(fraction, unit)
+                fractions, plans = ray.get(state.take_reports.remote(self.name), timeout=TIMEOUT_S)
+                if is_over.is_set():
+                    return
+                if plans:
+                    Progress.planned(plans)
+                for unit, fraction in fractions.items():
+                    Progress.within_unit(fraction, unit)
 
         def keep_receiving() -> None:
             while not is_over.wait(SECONDS_BETWEEN_REPORTS / 2):

@@ -70,17 +70,33 @@ def with_devices(config: Config) -> Config:
     return result
 
 
+def beside_caller(config: TrainConfig) -> TrainConfig:
+    """Places several training workers on the cluster, if the caller is a Ray worker that has reserved a part of it.
+
+    They get one CPU each unless more are stated, because the caller and its like hold a part of each machine.
+    """
+    if config.num_workers == 1 or not local_ray.reserved():
+        return config
+    worker = config.placement.train_worker
+    worker = replace(worker, num_cpus=worker.num_cpus or 1.0)
+    address = config.placement.address or "auto"
+    return replace(config, placement=replace(config.placement, address=address, train_worker=worker))
+
+
 def say_device(config: Any) -> None:
     """Logs which devices a resolved config computes on; only once, because the demo runs several commands."""
     _, place = network_stage(config)
     if place.num_gpus is None:
         return  # it was not placed, for it needs no network
-    machines = machines_at(ClusterPlacement(address=config.placement.address))
+    at = ClusterPlacement(address=config.placement.address)
+    machines = machines_at(at)
     resource = "GPU" if place.num_gpus else "CPU"
     number, has_gpus = _sum(machines, resource), _sum(machines, "GPU") > 0
     hint = " (device=cpu uses the CPUs)" if place.num_gpus else ""
     if not has_gpus:
         hint = "; no GPU was found (device=cuda requires one)"
+    if local_ray.reserved() and is_one_machine(at):
+        hint = ", as this Ray worker has reserved (placement.address=auto uses the cluster)"
     if not number:
         say_once(f"gwm: computing on {resource}s, once the Ray cluster has any.", logging.INFO)
         return
@@ -115,6 +131,8 @@ def network_stage(config: Any) -> tuple[str, WorkerPlacement]:
 
 def machines_at(at: ClusterPlacement) -> Machines:
     """Returns the resources of this machine if it is the only one; otherwise joins the cluster and lists its nodes."""
+    if is_one_machine(at) and (held := local_ray.reserved()):
+        return [{"CPU": max(1, int(held.get("CPU", 0))), "GPU": usable_gpus() if "GPU" in held else 0}]
     if is_one_machine(at):
         return [{"CPU": joblib.cpu_count(), "GPU": usable_gpus()}]
     from gwm.engine import ray_start
@@ -142,9 +160,14 @@ def _gpus_for_each(stated: float | None, device: Device, machines: Machines, *, 
     are_there = _sum(machines, "GPU") > 0
     wanted = float(device == "cuda" or (device == "auto" and are_there)) if stated is None else stated
     if wanted and not are_there and is_alone:
+        asked = "device=cuda" if stated is None else f"num_gpus={stated:g}"
+        if {*local_ray.reserved()} == {"CPU"}:
+            raise GwmError(
+                f"{asked}, but this Ray worker has reserved no GPU: give it one, or use the cluster with "
+                "placement.address=auto."
+            )
         import torch  # takes seconds, and a command with nothing to do needs none
 
-        asked = "device=cuda" if stated is None else f"num_gpus={stated:g}"
         raise GwmError(f"{asked}, but torch {torch.__version__} finds no GPU on this machine.")
     return wanted
 

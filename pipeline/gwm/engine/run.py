@@ -12,7 +12,7 @@ from importlib.util import find_spec
 from typing import Any
 
 from gwm.common.console import Progress
-from gwm.common.local_ray import is_one_machine, is_running
+from gwm.common.local_ray import is_one_machine, is_running, reserved
 from gwm.common.placement import ClusterPlacement, StagePlacement, WorkerPlacement
 from gwm.config import AdaptConfig, DecodeLimits, Device, FrameSelection, TrainTrackingConfig
 from gwm.engine.executor import Executor
@@ -37,6 +37,8 @@ def uses_ray(workload: Workload, cluster: ClusterPlacement) -> bool:
     """Whether a job runs on Ray's workers, or else in the command's own process. Nothing else decides this."""
     if not is_one_machine(cluster):
         return True
+    if reserved():
+        return False
     if workload.training_workers:  # around a single one, Ray Train would start six processes, in 17 to 20 s
         return workload.training_workers > 1
     return is_running() or (find_spec("ray") is not None and not workload.suits_one_process())

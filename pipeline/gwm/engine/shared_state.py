@@ -18,6 +18,7 @@ class SharedState:
 
     def __init__(self) -> None:
         self._fractions = defaultdict[str, dict[str, float]](dict)
+        self._plans = defaultdict[str, list[int]](list)
         self._restarts = Counter[str]()
         self._with_workers = set[str]()
         self._gpu_samples = deque[Any](maxlen=MAX_GPU_SAMPLES)
@@ -34,9 +35,13 @@ class SharedState:
         """Stores the completed fraction of a unit of work, until the driver fetches it."""
         self._fractions[relay][unit] = fraction
 
-    def take_reports(self, relay: str) -> dict[str, float]:
-        """Returns and forgets the latest completed fraction of each unit of work."""
-        return self._fractions.pop(relay, {})
+    def add_plans(self, relay: str, input_units: list[int]) -> None:
+        """Stores into how many units of work each of some inputs was split, until the driver fetches it."""
+        self._plans[relay] += input_units
+
+    def take_reports(self, relay: str) -> tuple[dict[str, float], list[int]]:
+        """Returns and forgets the latest completed fraction of each unit of work, and the plans."""
+        return self._fractions.pop(relay, {}), self._plans.pop(relay, [])
 
     def add_gpu_sample(self, sample: object) -> None:
         """Stores a worker's reading of its GPU, until the driver fetches it."""

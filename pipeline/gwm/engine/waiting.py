@@ -11,11 +11,12 @@ import ray
 from gwm.common import local_ray
 from gwm.common.console import counted, say
 from gwm.common.errors import GwmError
+from gwm.engine.pools import free_resources
 from gwm.engine.ray_start import machines
 
 SECONDS_BETWEEN_LOOKS = 1.0
 PATIENCE_S, SECONDS_BETWEEN_MESSAGES = 60.0, 300.0
-"""How long workers may take to start before a job reports that resources are busy, and how often it repeats that."""
+"""How long workers may take to start before a job says what they wait for, and how often it repeats that."""
 GPU_HEAD_START_S = 300.0
 """With device=auto, an empty cluster is asked for a GPU for this long before it is asked for a CPU too."""
 
@@ -78,8 +79,13 @@ def wait_for_first_machine(device: str, timeout_s: float) -> None:
 
 
 @contextmanager
-def saying_what_is_missing(needs: Callable[[], Sequence[Need]]) -> Iterator[Event]:
-    """Periodically logs which of the needed workers the cluster has no room for, until the yielded event is set."""
+def saying_what_is_missing(
+    needs: Callable[[], Sequence[Need]], is_placed: Callable[[], bool] = lambda: False
+) -> Iterator[Event]:
+    """Periodically logs what the needed workers wait for, until the yielded event is set.
+
+    `is_placed` tells whether they have got their resources, which are then no longer free.
+    """
     has_begun = Event()
 
     def watch() -> None:
@@ -87,7 +93,8 @@ def saying_what_is_missing(needs: Callable[[], Sequence[Need]]) -> Iterator[Even
         while not has_begun.wait(SECONDS_BETWEEN_LOOKS):
             if (now_s := time.monotonic() - began_s) - said_s >= SECONDS_BETWEEN_MESSAGES:
                 with suppress(Exception):  # the job itself reports a cluster that is gone
-                    if (missing := _missing(needs(), is_late=now_s > PATIENCE_S)) and not has_begun.is_set():
+                    missing = _missing(needs(), is_placed, is_late=now_s > PATIENCE_S)
+                    if missing and not has_begun.is_set():
                         say(missing)
                         said_s = now_s
 
@@ -99,8 +106,8 @@ def saying_what_is_missing(needs: Callable[[], Sequence[Need]]) -> Iterator[Even
         has_begun.set()
 
 
-def _missing(needs: Sequence[Need], *, is_late: bool) -> str:
-    """Returns a message about the first group of workers that the cluster has no room for, or "" if all fit."""
+def _missing(needs: Sequence[Need], is_placed: Callable[[], bool], *, is_late: bool) -> str:
+    """Returns a message about what the first group of waiting workers lacks: machines, free resources or time."""
     nodes = machines()
     for need in needs:
         if (room := need.room_on(nodes)) < need.num_workers:
@@ -108,11 +115,13 @@ def _missing(needs: Sequence[Need], *, is_late: bool) -> str:
                 f"gwm: waiting for machines: {need.name} needs {need}, and the Ray cluster has room for {room}. If it "
                 "does not autoscale, add machines or ask for less."
             )
-    free = ray.available_resources()  # type: ignore[no-untyped-call]
-    for need in needs if is_late else ():
-        if need.is_lasting and need.room_on([free]) < need.num_workers:
-            return (
-                f"gwm: waiting for free resources: {need.name} needs {need}, and the Ray cluster has only "
-                f"{free.get('CPU', 0):g} CPU and {free.get('GPU', 0):g} GPU free."
-            )
-    return ""
+    lasting = next((need for need in needs if need.is_lasting), None)
+    if lasting is None or not is_late:
+        return ""
+    free = free_resources()
+    if lasting.room_on([free]) >= lasting.num_workers or is_placed():
+        return f"gwm: waiting for the workers of {lasting.name} to start. Their machines may be busy."
+    return (
+        f"gwm: waiting for free resources: {lasting.name} needs {lasting}, and the Ray cluster has only "
+        f"{free.get('CPU', 0):g} CPU and {free.get('GPU', 0):g} GPU free."
+    )

@@ -11,19 +11,21 @@ import socket
 import time
 import traceback
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import wraps
+from threading import Event
 from typing import Any, ClassVar
 
 import ray
 import ray.data
 
 from gwm.common.placement import StagePlacement, TaskPlacement, WorkerPlacement
+from gwm.engine import ray_hooks
 from gwm.engine.device_faults import after_device_fault, is_fault_of_device
 from gwm.engine.failures import task_options
 from gwm.engine.feed import Feed
-from gwm.engine.pools import Pool
+from gwm.engine.pools import Pool, free_resources
 from gwm.engine.progress_relay import ProgressRelay
 from gwm.engine.resources import cpus_of, fitted_to_machine, torch_device, torch_threads
 from gwm.engine.shared_state import num_restarts
@@ -37,8 +39,8 @@ Row = dict[str, Any]
 
 MAX_BLOCKS = 1024
 """The most Ray blocks for a list of units. In a longer list, several units share a block, and so a worker."""
-TASK_S = 20.0
-"""Several units share a task only if the network does them all in this time, so that a job's end waits for none."""
+PLANS_REPORTED = 64
+"""So many first inputs tell the driver their number of units at once, which gives the total before any result."""
 
 MAX_NEW_PROCESSES = 10
 """How often a worker restarts itself after device faults. Beyond MAX_WORKER_RESTARTS, Ray would end the job."""
@@ -53,40 +55,47 @@ SECONDS_TO_END = 60.0
 def run_on_ray(
     stages: Iterable[tuple[Stage[Any, Any], Place]], units: Iterable[Any], faulty_devices: Mapping[str, int]
 ) -> Iterator[Any]:
-    """Runs the stages on Ray workers, and yields the last stage's results. `faulty_devices` have failed before."""
+    """Runs the stages, of which at most one has a network, on Ray workers; yields the last stage's results.
+
+    `faulty_devices` have failed before.
+    """
     stages, relay = _sharing_last_task(fitted_to_machine([*stages])), ProgressRelay()
+    network = next((place for stage, place in stages if stage.has_network), None)
+    pool = Pool.of(network, is_retry=bool(faulty_devices)) if isinstance(network, StagePlacement) else None
     datasets: Iterator[ray.data.Dataset]
     with ExitStack() as stack:
         if isinstance(units, Sequence):
             feed, rows = None, [*map(_row, units)]
             datasets = iter([ray.data.from_items(rows, override_num_blocks=min(len(rows), MAX_BLOCKS))])
         else:
-            feed = stack.enter_context(Feed.of(units))
+            feed = stack.enter_context(Feed.of(units, pool))
             datasets = feed.datasets()
         stack.enter_context(_without_iteration_metrics())
         receive = stack.enter_context(relay.receiving())
-        has_begun = stack.enter_context(saying_what_is_missing(lambda: _needs(stages, relay)))
-        pools = {
-            stage: stack.enter_context(Pool.of(place, shares_gpus=not faulty_devices).joined())
-            for stage, place in stages
-            if stage.has_network and isinstance(place, StagePlacement)
-        }
+        has_begun = stack.enter_context(_saying_what_is_missing(stages, pool, relay))
         for first in datasets:
             dataset = first
             for stage, place in stages:
-                if stage in pools:
-                    dataset = _on_pool(stage, dataset, pools[stage], faulty_devices, relay)
+                if pool and stage.has_network:
+                    dataset = _on_pool(stage, dataset, pool, faulty_devices, relay)
                 else:
-                    dataset = _in_tasks(stage, dataset, place, relay)
-            for row in dataset.iter_rows():
+                    dataset = _in_tasks(stage, dataset, place, relay, is_first=dataset is first)
+            for row in _rows_of(dataset):
                 has_begun.set()
                 if feed is not None:
-                    if row["room"]:
-                        feed.note_room(int(row["room"]))
+                    if row["unit_bytes"]:
+                        feed.note_cost(row["unit_bytes"], row["unit_s"])
                     feed.note_result(int(row["position"]))
                 if row["has_reported"]:
                     receive()
                 yield from unbundled(pickle.loads(row["units"]))  # noqa: S301  as all here, made by `_row`
+
+
+def _rows_of(dataset: ray.data.Dataset) -> Iterator[Row]:
+    """Yields each row as soon as it is made. `iter_rows` would hold it back until the next one is."""
+    batch: Any
+    for batch in dataset.iter_batches(batch_size=None, prefetch_batches=0, batch_format="pyarrow"):
+        yield from batch.to_pylist()
 
 
 def _sharing_last_task(
@@ -118,14 +127,22 @@ def _without_iteration_metrics() -> Iterator[None]:
         yield
 
 
-def _needs(stages: Iterable[tuple[Stage[Any, Any], Place]], relay: ProgressRelay) -> list[Need]:
-    """Returns what one worker of each stage needs, except for a stage with a network that has one already."""
-    has_worker = relay.has_worker()
-    return [
-        Need(stage.name(), 1, cpus_of(place), getattr(place, "num_gpus", 0) or 0, stage.has_network)
+def _saying_what_is_missing(
+    stages: Sequence[tuple[Stage[Any, Any], Place]], pool: Pool | None, relay: ProgressRelay
+) -> AbstractContextManager[Event]:
+    """Logs what the first worker of each stage waits for. Call it before the pool takes what is free."""
+    needs = [
+        Need(stage.name(), 1, pool.num_cpus, pool.num_gpus)
+        if pool and stage.has_network
+        else Need(stage.name(), 1, cpus_of(place), 0, is_lasting=False)
         for stage, place in stages
-        if not (stage.has_network and has_worker)
     ]
+    had_room = all(need.room_on([free_resources()]) for need in needs if need.is_lasting)
+
+    def unmet_needs() -> list[Need]:
+        return [need for need in needs if not (need.is_lasting and relay.has_worker())]
+
+    return saying_what_is_missing(unmet_needs, is_placed=lambda: had_room)
 
 
 def _on_pool(
@@ -149,18 +166,22 @@ def _on_pool(
             },
             "faulty": dict(faulty_devices),
             "relay": relay,
-            "task_bytes": pool.task_bytes(),
         },
         **options,
     )
-    pool.keep_to_share(dataset.context)
+    if pool.follows_cluster and not pool.num_gpus:  # Ray's own rule needs a queue at each worker
+        dataset.context.autoscaling_config.actor_pool_util_upscaling_threshold = 1.0
+    if pool.follows_cluster and ray_hooks.OF_POOLS.are_there():
+        from gwm.engine.pool_resizing import keep_to_share
+
+        keep_to_share(dataset.context, pool)
     return dataset
 
 
 def _in_tasks(
-    stage: Stage[Any, Any], dataset: ray.data.Dataset, place: Place, relay: ProgressRelay
+    stage: Stage[Any, Any], dataset: ray.data.Dataset, place: Place, relay: ProgressRelay, *, is_first: bool
 ) -> ray.data.Dataset:
-    """Adds a stage without a network to the dataset, under the stage's name."""
+    """Adds a stage without a network to the dataset, under the stage's name. The first one reports its first plans."""
 
     @wraps(stage.work)
     def operator(row: Row) -> Iterator[Row]:
@@ -169,7 +190,10 @@ def _in_tasks(
         with relay.sending() as has_sent:
             for unit in pickle.loads(row["units"]):  # noqa: S301
                 for result in kept_together(unit, stage(unit)):
-                    made += result if isinstance(result, list) else [result]
+                    units = result if isinstance(result, list) else [result]
+                    if is_first and row["position"] <= PLANS_REPORTED:
+                        relay.report_plans(units)
+                    made += units
                     if len(made) >= row["together"]:
                         yield _row(made, row, has_reported=has_sent())
                         made = []
@@ -291,10 +315,10 @@ def device_name() -> str:
 class _NetworkWorker(DeviceWorker):
     """A Ray actor that runs a neural network on one unit of work at a time, and records its idle time before each."""
 
-    def __init__(self, relay: ProgressRelay, task_bytes: float, **arguments: Any) -> None:
+    def __init__(self, relay: ProgressRelay, **arguments: Any) -> None:
         relay.announce_worker()
         super().__init__(**arguments)
-        self._relay, self._task_bytes = relay, task_bytes
+        self._relay = relay
         self._idle_since_s: float | None = None
 
     def __call__(self, row: Row) -> Row:
@@ -306,21 +330,23 @@ class _NetworkWorker(DeviceWorker):
         add_seconds(made, WAITING, 0.0 if self._idle_since_s is None else began_s - self._idle_since_s)
         self._idle_since_s = time.monotonic()
         result = _row(made, row, has_reported=has_sent())
-        num_bytes = max(len(row["units"]), len(result["units"]))
-        fullness = max(num_bytes / self._task_bytes, (self._idle_since_s - began_s) / TASK_S)
-        return result | {"room": max(1, int(num_computed / fullness)) if num_computed else 0}
+        if num_computed:
+            result["unit_bytes"] = max(len(row["units"]), len(result["units"])) / num_computed
+            result["unit_s"] = (self._idle_since_s - began_s) / num_computed
+        return result
 
 
 def _row(made: object, before: Row | None = None, *, has_reported: bool = False) -> Row:
     """Pickles a stage's results into a Ray Data row, which keeps what its input row `before` holds for the feed.
 
-    `room` is the number of such units that a task of the network has room for; 0 if it has computed none.
+    `unit_bytes` and `unit_s` are the size and the time of such a unit in the network; 0 if that has computed none.
     """
     before = before or {}
     return {
         "units": pickle.dumps(made if isinstance(made, list) else [made], protocol=5),
         "position": int(before.get("position", 0)),
         "together": int(before.get("together", 1)),
-        "room": int(before.get("room", 0)),
+        "unit_bytes": float(before.get("unit_bytes", 0)),
+        "unit_s": float(before.get("unit_s", 0)),
         "has_reported": bool(has_reported or before.get("has_reported")),
     }

@@ -1,6 +1,6 @@
 """Estimates how much work a job has left, which decides whether starting Ray is worth its time."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import cache
 from itertools import islice
@@ -14,7 +14,7 @@ from gwm.formats.dataset import Dataset
 from gwm.inputs.kinds import Source
 from gwm.io import storage
 from gwm.resume.to_do import MOST_KEPT, USUAL_PHOTOGRAPH_BYTES, JobInputs
-from gwm.resume.units import Input
+from gwm.resume.units import Input, Outcome
 
 FEW_PHOTOGRAPHS = 512
 """Up to this many images, one process on all cores finishes before Ray's workers, which take 20 s to start."""
@@ -64,19 +64,24 @@ class Workload:
         """Returns a `Workload` (is Ray worth starting?) for the inputs that have no results in the output yet."""
 
         def is_left(test: Callable[[Iterable[Source]], bool]) -> bool:
-            if job.config.retry_quarantined:
-                return False
-            output = Dataset.found(job.output.url) or job.output
+            found = Dataset.found(job.output.url)
             known = inputs.manifest()
             if len(known) > MOST_KEPT:  # to list them twice would take longer than Ray does
                 return False
-            left = (each for each in inputs.to_do(output, known) if isinstance(each, Input))
-            return test(source for each in left for source in each.sources)
+            if found is None or not job.config.retry_quarantined:
+                return test(_sources_of(inputs.to_do(found or job.output, known)))
+            is_so = test(_sources_of(inputs.to_do(found, found.read_manifest(retry=True), retry=True)))
+            inputs.forget_manifest(found)  # that one lacks the quarantine, which is still there
+            return is_so
 
         return Workload(
             is_small=cache(lambda: is_left(are_few)),
             is_small_but_for_videos=cache(lambda: is_left(_are_few_but_for_videos)),
         )
+
+
+def _sources_of(to_do: Iterable[Input | Outcome]) -> Iterator[Source]:
+    return (source for each in to_do if isinstance(each, Input) for source in each.sources)
 
 
 def are_few(sources: Iterable[Source]) -> bool:

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from gwm.common import user_code
+from gwm.common.console import Progress
 from gwm.common.errors import GwmError, UnitError
 from gwm.common.fingerprint import Scalar
 from gwm.common.torch_setup import set_up_torch
@@ -123,6 +124,8 @@ class EstimateFlow(Stage[Clip, Clip]):
         """Loads the flow estimator, or opens the flow files that replace it."""
         set_up_torch(num_threads, device)
         self._source = open_flow_source(self._config, device)
+        if isinstance(self._source, FlowEstimator):
+            self._source.on_progress = Progress.within_unit
         if self._own_network_sha256 not in (None, self._source.weights_sha256):
             raise GwmError(
                 f"The flow network {self._config.estimate_flow.estimator} has other weights or other code on a worker "

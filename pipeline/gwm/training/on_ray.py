@@ -1,12 +1,13 @@
 """Training on several workers or on a cluster: DistributedDataParallel on Ray Train."""
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from io import FileIO
+from itertools import count
 from threading import Event as Flag
 from threading import Thread
 from typing import Any, cast
@@ -21,7 +22,7 @@ from ray.util.queue import Queue
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from torch.nn import Module
 
-from gwm.engine.failures import MAX_TRAIN_FAILURES
+from gwm.engine.failures import MAX_TRAIN_FAILURES, starts_again
 from gwm.engine.gpu_use import report_from_worker
 from gwm.engine.waiting import Need, saying_what_is_missing
 from gwm.formats.checkpoints import CHECKPOINTS
@@ -120,26 +121,44 @@ def train_rank(job: "WorkerJob | ray.ObjectRef[WorkerJob]") -> None:
     fetched.train(RayRanks(fetched.events))
 
 
-def _placement_groups() -> set[str]:
-    """Returns the placement groups that hold resources. A new one is probably this training's, still starting up."""
-    return {name for name, group in ray.util.placement_group_table().items() if group["state"] == "CREATED"}
-
-
 def train_on_ray(job: WorkerJob) -> None:
     """Runs the workers' loops on Ray, and passes their events on. An interrupt first lets them write a checkpoint."""
+    for num_starts in count(1):
+        try:
+            _train(job)
+        except Exception as error:
+            if not starts_again(error, num_starts):
+                raise
+        else:
+            return
+
+
+def _placement_test(need: Need) -> Callable[[], bool]:
+    """Returns a test of whether a training that starts after this call has had its resources, or is yet to ask."""
+    earlier = {*ray.util.placement_group_table()}
+
+    def is_placed() -> bool:
+        groups = [
+            group
+            for name, group in ray.util.placement_group_table().items()
+            if name not in earlier and len(group["bundles"]) == need.num_workers
+        ]
+        # Ray Train replaces a group whose workers were too slow to start, and one that has waited for a minute.
+        return not groups or any(group["stats"]["end_to_end_creation_latency_ms"] for group in groups)
+
+    return is_placed
+
+
+def _train(job: WorkerJob) -> None:
+    """Starts the workers, which go on from the last checkpoint, and passes their events on until they end."""
     mailbox = ClusterMailbox()
     worker = job.config.placement.train_worker
     need = Need("training", job.config.num_workers, worker.num_cpus or 1.0, worker.num_gpus or 0.0)
-    earlier_groups = _placement_groups()
-
-    def unmet_needs() -> list[Need]:
-        new_groups = _placement_groups() - earlier_groups
-        return [] if new_groups else [need]
-
+    is_placed = _placement_test(need)
     fit = in_background(trainer(replace(job, events=mailbox)))
     is_stepping = False
     try:
-        with saying_what_is_missing(unmet_needs) as has_begun:
+        with saying_what_is_missing(lambda: [need], is_placed) as has_begun:
             for event in poll_events(mailbox, fit):
                 has_begun.set()
                 if any(kind in event for kind in STEP_EVENTS):

@@ -44,7 +44,7 @@ from gwm.masks.plan_chunks import PlanChunks
 from gwm.masks.segment_images import RefineMasks
 from gwm.masks.write_mask_shard import WriteMaskShard
 from gwm.resume import to_do
-from gwm.resume.units import Input, Outcome
+from gwm.resume.units import Input, Outcome, Unit
 
 NUM_INPUTS, PATIENCE_S = 60, 120.0
 
@@ -148,6 +148,27 @@ def test_a_quick_stage_is_seen_before_the_first_result(
     with Progress("work", unit="units", total=1):
         assert [*Executor(on_ray=True).run([Quick()], ["a-chunk"])] == ["a-chunk"]
     assert '"done": 0.25' in capsys.readouterr().err
+
+
+class PlansThree(Stage[int, Unit]):
+    def work(self, unit: int) -> Iterator[Unit]:
+        yield Unit(unit=str(unit), source="a.mp4", input_units=3)
+
+
+def test_a_result_and_its_plan_reach_the_driver_before_the_next_result_is_made(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    plans, has_plan, has_result = list[int](), Event(), Event()
+    monkeypatch.setattr(Progress, "planned", lambda input_units: (plans.extend(input_units), has_plan.set()))
+
+    def listing() -> Iterator[int]:
+        yield 0
+        assert has_plan.wait(PATIENCE_S)
+        assert has_result.wait(PATIENCE_S)
+
+    for _ in Executor(on_ray=True).run([PlansThree()], listing()):
+        has_result.set()
+    assert plans == [3]
 
 
 def one_input(kind: Kind, size_bytes: int | None) -> Input:
@@ -489,6 +510,26 @@ def test_a_little_work_needs_no_ray_and_a_running_one_is_used(
     assert uses_ray(Workload.of([photograph]), here)
     assert [uses_ray(Workload(training_workers=count), here) for count in (1, 2)] == [False, True]
     assert uses_ray(Workload(training_workers=1), cluster)
+
+
+def test_a_retry_of_a_few_inputs_needs_no_ray(
+    stages: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "videos").mkdir(exist_ok=True)
+    (tmp_path / "videos" / "broken.mp4").write_bytes(b"0" * 1000)
+    stages.run(config := stages.config())
+    output = Dataset.read(config.output, kind="flow")
+
+    def is_small(*, retry: bool) -> bool:
+        job: Any = SimpleNamespace(config=replace(config, retry_quarantined=retry), output=output)
+        inputs = to_do.JobInputs(job.config)
+        answer = Workload.left_of(job, inputs).is_small()
+        assert len(inputs.manifest()) == len([*output.quarantine_urls()]) == 1, "asking changes nothing"
+        return answer
+
+    assert is_small(retry=True)
+    monkeypatch.setattr("gwm.engine.workload.FEW_VIDEO_BYTES", 10)
+    assert (is_small(retry=False), is_small(retry=True)) == (True, False)
 
 
 def test_a_slow_listing_of_finished_photographs_is_no_hang(

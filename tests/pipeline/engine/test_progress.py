@@ -75,6 +75,15 @@ def test_status_says_what_the_command_wrote(output: str) -> None:
     assert [line["state"] for line in output_status(output)] == ["finished"]
 
 
+def test_the_total_is_known_from_the_first_plans_before_any_result(output: str) -> None:
+    with JobProgress("prepare", output, unit="clips") as progress:
+        list(progress.counted(UnitTotals(), map(listed, "abc")))
+        assert renewed_status(output)["total"] is None
+        console.Progress.planned([4, 6])
+        line = renewed_status(output)
+        assert (line["done"], line["total"]) == (0, 15)
+
+
 def test_a_job_whose_state_stays_the_same_is_silent(output: str, monkeypatch: pytest.MonkeyPatch) -> None:
     with marked_for_job("prepare", output):
         pass

@@ -14,7 +14,13 @@ import pytest
 from gwm.media.pictures import encode_jpeg
 from tests.helpers.web_server import web_server
 
-COMMAND = "import sys, {first}; from gwm.cli.main import main; sys.exit(main(sys.argv[1:]))"
+COMMAND = """
+import sys, {first}
+from gwm.cli.main import main
+from gwm.engine import workload
+workload.FEW_PHOTOGRAPHS = 0  # so a single image starts Ray
+sys.exit(main(sys.argv[1:]))
+"""
 VISITOR = (
     "import sys, ray._raylet as core; print(len(core.GcsClient(address=sys.argv[1]).get_all_node_info()))"
 )
@@ -48,7 +54,7 @@ def test_the_ray_of_a_command_refuses_a_process_without_its_token(
             "refine.method=none",
             "report.num_samples=0",
         ]
-        words += ["decode.trust_lists=true", "decode.url_timeout_s=600", "retry_quarantined=true"]
+        words += ["decode.trust_lists=true", "decode.url_timeout_s=600"]
         program = [sys.executable, "-c", COMMAND.format(first=first_import)]
         with psutil.Popen([*program, *words], env=plain, cwd=tmp_path) as job:
             try:

@@ -44,7 +44,8 @@ def machines(monkeypatch: pytest.MonkeyPatch) -> Claim:
         monkeypatch.setattr(local_ray, "is_own", is_alone)
         monkeypatch.setattr(found_resources, "machines_at", lambda _: resources)
         total = {name: sum(each.get(name, 0) for each in resources) for name in ("CPU", "GPU")}
-        monkeypatch.setattr(ray, "cluster_resources", lambda: total | {"memory": 2.0**40})
+        for name in ("cluster_resources", "available_resources"):
+            monkeypatch.setattr(ray, name, lambda: total | {"memory": 2.0**40})
 
     found_resources.say_once.cache_clear()
     return claim
@@ -143,36 +144,11 @@ def test_a_worker_has_a_gpu_for_itself_once_one_has_failed(machines: Claim) -> N
     machines([{"CPU": 32, "GPU": 2}])
     for stated, num_workers in ((None, 2), (4, 1), (1, 1)):
         place = StagePlacement(num_gpus=0.25, num_actors=stated)
-        words = Pool.of(place, shares_gpus=False).options()
+        words = Pool.of(place, is_retry=True).options()
         assert (words["compute"], words["num_gpus"]) == (
             ActorPoolStrategy(min_size=1, initial_size=num_workers, max_size=stated and num_workers),
             1,
         )
-
-
-@pytest.mark.parametrize(
-    ("devices", "num_workers", "num_cpus"),
-    [
-        (["GPU"], [4], 24),
-        (["GPU"] * 3, [2, 1, 1], 8),
-        (["GPU"] * 6, [1] * 6, 4),
-        (["CPU", "GPU"], [12, 4], 12),
-    ],
-)
-def test_the_jobs_of_a_cluster_have_equal_shares(
-    devices: list[str],
-    num_workers: list[int],
-    num_cpus: int,
-    machines: Claim,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    machines([{"CPU": 24, "GPU": 4}])
-    keys = [f"gwm-pool {start} {device} job" for start, device in enumerate(devices)]
-    monkeypatch.setattr("gwm.engine.pools._running_pools", lambda: keys)
-    pools = (Pool.of(StagePlacement(num_gpus=float(device == "GPU"))) for device in devices)
-    shares = [replace(pool, key=key).share() for pool, key in zip(pools, keys, strict=True)]
-    assert [share.num_workers for share in shares] == num_workers
-    assert {share.resources["cpu"] for share in shares} == {num_cpus}
 
 
 @pytest.mark.parametrize("first", [0, 1, 2, 16])
@@ -181,9 +157,9 @@ def test_a_pool_on_cpus_grows_with_its_cluster_and_leaves_room_for_the_other_sta
 ) -> None:
     machines([{"CPU": first}])
     pool = Pool.of(StagePlacement())
-    assert pool.share().num_workers == max(1, first)
+    assert pool.room_in(ray.cluster_resources()) == max(1, first)
     machines([{"CPU": 32}])
-    assert pool.share().num_workers == 32
+    assert pool.room_in(ray.cluster_resources()) == 32
     assert 32 * pool.num_cpus <= 28
 
 

@@ -8,7 +8,6 @@ found.boxes, found.confidences, found.masks
 
 import os
 import re
-import sys
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from io import BytesIO
@@ -24,6 +23,7 @@ import PIL.Image
 import torch
 from PIL.ImageOps import exif_transpose
 
+from gwm.common import local_ray
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
 from gwm.common.torch_setup import usable_gpus
 from gwm.config import DecodeLimits, TrackingConfig
@@ -216,10 +216,7 @@ def _may_use_gpus() -> bool:
 
     A Ray worker that has reserved none may not, although Ray shows it the GPUs of other workers.
     """
-    ray = sys.modules.get("ray")
-    if ray is None or not ray.is_initialized() or ray.get_runtime_context().worker.mode != ray.WORKER_MODE:
-        return True
-    return bool(ray.get_gpu_ids())
+    return not local_ray.is_worker() or "GPU" in local_ray.reserved()
 
 
 def _open_model(model: str | Path | None, revision: str | None) -> Model:

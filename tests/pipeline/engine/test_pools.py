@@ -1,0 +1,163 @@
+"""Pools on a simulated cluster, to which the scheduler of Ray's own autoscaler adds the machines that they ask for."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import ray
+from ray.data import DataContext, ExecutionResources
+
+from gwm.common import local_ray
+from gwm.common.console import say_once
+from gwm.common.placement import StagePlacement
+from gwm.engine import feed, pool_resizing, ray_hooks
+from gwm.engine.pools import Pool
+from tests.helpers.simulated_cluster import SimulatedCluster
+
+ON_GPUS, ON_CPUS = StagePlacement(num_gpus=0.25), StagePlacement()
+MANY = 10_000
+"""A number of tasks that no cluster of these tests has workers for."""
+
+
+@pytest.fixture
+def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[SimulatedCluster]:
+    monkeypatch.setattr(local_ray, "is_own", False)
+    with DataContext.current(DataContext()):
+        yield SimulatedCluster(monkeypatch)
+
+
+@pytest.mark.parametrize(("place", "kind", "first_size"), [(ON_GPUS, "gpu", 8), (ON_CPUS, "cpu", 30)])
+def test_an_idle_job_gets_no_machine_and_gives_its_workers_back(
+    cluster: SimulatedCluster, place: StagePlacement, kind: str, first_size: int
+) -> None:
+    cluster.add(kind, 2, limit=8)
+    job = cluster.start(place)
+    cluster.run(30)
+    assert job.num_running == first_size
+    cluster.run(600)
+    assert (cluster.machines(), job.num_running) == ({kind: 2}, 1)
+
+
+@pytest.mark.parametrize("limit", [7, 12])
+@pytest.mark.parametrize(("place", "kind", "each"), [(ON_GPUS, "gpu", 4), (ON_CPUS, "cpu", 15)])
+def test_a_busy_job_reaches_any_limit_and_asks_for_nothing_once_it_is_idle(
+    cluster: SimulatedCluster, place: StagePlacement, kind: str, each: int, limit: int
+) -> None:
+    cluster.add(kind, 1, limit=limit)
+    job = cluster.start(place, num_tasks=MANY)
+    cluster.run(400)
+    assert (cluster.machines(), job.num_running) == ({kind: limit}, each * limit)
+    job.num_tasks = 0
+    cluster.run(70)
+    assert (cluster.groups, job.num_running) == ([], 1)
+
+
+def test_a_job_grows_only_as_far_as_its_tasks_need(cluster: SimulatedCluster) -> None:
+    cluster.add("gpu", 1, limit=12)
+    job = cluster.start(ON_GPUS, num_tasks=11)
+    cluster.run(400)
+    assert (cluster.machines(), job.num_running) == ({"gpu": 3}, 11)
+
+
+def test_a_job_whose_gpus_wait_for_decoding_gets_cpu_machines_and_no_gpu(cluster: SimulatedCluster) -> None:
+    cluster.add("gpu", 1, limit=8)
+    cluster.add("cpu", 0, limit=24)
+    cluster.start(ON_GPUS, num_tasks=1, num_to_decode=MANY)
+    while cluster.total()["CPU"] < 100 and cluster.now_s < 400:
+        cluster.run(10)
+    assert cluster.machines()["cpu"] >= 6
+    assert cluster.machines()["gpu"] == 1
+
+
+@pytest.mark.parametrize(
+    ("place", "limits", "machines", "num_workers"),
+    [(ON_GPUS, {"gpu": 3}, 3, 12), (ON_GPUS, {"cpu": 4}, 1, 3), (ON_CPUS, {"cpu": 4}, 1, 4)],
+)
+def test_the_callers_limits_bound_the_pool_and_the_cluster(
+    cluster: SimulatedCluster, place: StagePlacement, limits: dict[str, int], machines: int, num_workers: int
+) -> None:
+    DataContext.get_current().execution_options.resource_limits = ExecutionResources.for_limits(**limits)
+    cluster.add("gpu", 1, limit=12)
+    job = cluster.start(place, num_tasks=MANY)
+    cluster.run(400)
+    assert (cluster.machines(), job.num_running) == ({"gpu": machines}, num_workers)
+
+
+@pytest.mark.parametrize(
+    ("held", "tasks", "num_workers"),
+    [
+        (0, [MANY], [16]),
+        (0, [MANY] * 3, [6, 5, 5]),
+        (0, [MANY, 0], [15, 1]),
+        (0, [3, MANY], [3, 13]),
+        (2, [MANY], [8]),
+        (2, [MANY, MANY], [4, 4]),
+    ],
+)
+def test_jobs_share_equally_what_they_need_of_the_gpus_that_a_training_leaves(
+    cluster: SimulatedCluster, held: int, tasks: list[int], num_workers: list[int]
+) -> None:
+    cluster.add("gpu", 4, limit=4)
+    cluster.held_by_others["GPU"] = held
+    jobs = []
+    for num_tasks in tasks:
+        jobs.append(cluster.start(ON_GPUS, num_tasks=num_tasks))
+        cluster.run(100)
+    assert [(job.num_running, job.current_size()) for job in jobs] == [(size, size) for size in num_workers]
+
+
+def test_a_pool_on_cpus_leaves_room_for_its_other_stages_beside_another_program(
+    cluster: SimulatedCluster,
+) -> None:
+    cluster.add("cpu", 2, limit=2)
+    cluster.held_by_others["CPU"] = 14
+    job = cluster.start(ON_CPUS, num_tasks=MANY)
+    cluster.run(100)
+    assert (job.current_size(), cluster.free()["CPU"] >= 2) == (16, True)
+    cluster.held_by_others["CPU"] = 0
+    cluster.run(100)
+    assert job.num_running == 30
+
+
+def test_workers_that_take_minutes_to_start_are_not_taken_for_another_program(
+    cluster: SimulatedCluster,
+) -> None:
+    cluster.add("gpu", 2, limit=2)
+    cluster.start_s = 300
+    job = cluster.start(ON_GPUS, num_tasks=MANY)
+    cluster.run(310)
+    assert job.num_running == 8
+
+
+def test_tasks_are_shared_as_soon_as_the_first_of_a_large_pools_machines_has_joined(
+    cluster: SimulatedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(feed, "SECONDS_BETWEEN_COUNTS", 0.0)
+    inputs = feed.Feed(tmp_path, Pool.of(StagePlacement(num_gpus=0.25, num_actors=32)))
+
+    def together(unit_s: float) -> int:
+        for _ in range(feed.TASKS_WATCHED):
+            inputs.note_cost(87e6, unit_s)
+        return min(inputs._rooms)
+
+    assert together(0.5) == 1
+    cluster.add("gpu", 1, limit=8)
+    assert (together(0.5), together(8.0)) == (feed.MOST_TOGETHER, 2)
+
+
+def test_ray_has_all_private_names() -> None:
+    assert ray_hooks.OF_POOLS.are_there()
+    assert ray_hooks.OF_START.are_there()
+
+
+@pytest.mark.parametrize("name", ["_actor_autoscaler", "_cluster_autoscaler", "_topology"])
+def test_no_hook_is_used_if_ray_lacks_one(
+    name: str, cluster: SimulatedCluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    say_once.cache_clear()
+    executor = cluster.executor_of(ON_GPUS)
+    delattr(executor, name)
+    before = {**vars(executor)}
+    pool_resizing._Installer().before_execution_starts(executor)
+    assert (vars(executor), executor._backpressure_policies) == (before, [])
+    assert f"Ray {ray.__version__} has no {name}" in capsys.readouterr().err
