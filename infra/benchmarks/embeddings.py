@@ -51,7 +51,7 @@ def main(work: Path, true_masks: Path, *folders: Path) -> None:
         options = {"model": "builtin", "write_embeddings": True, "write_files": False, "frames": False}
         gwm.segment(work / name, work / f"{name}-masks", **options)
 
-    pairs = [*EXAMPLE["deduplicate"](f"{work}/corpus-masks", f"{work}/kept.parquet")]
+    pairs = [*EXAMPLE["deduplicate"](f"{work}/corpus-masks", f"{work}/corpus", f"{work}/kept.parquet")]
     wrong = [pair for pair in pairs if not show_one_photograph(*pair)]
     print(f"{len(pairs) - len(wrong)} of {len(copied)} copies found; other pairs: {wrong}")
     results = EXAMPLE["search"](f"{work}/corpus-masks", f"{work}/pasted-masks")
@@ -59,8 +59,8 @@ def main(work: Path, true_masks: Path, *folders: Path) -> None:
     print(f"{num_found} of {len(masks)} pasted objects find their original first")
 
 
-def show_one_photograph(name: str, other: str) -> bool:
-    return name.partition(".")[0] == other.partition(".")[0]
+def show_one_photograph(place: tuple[str, None], other: tuple[str, None]) -> bool:
+    return place[0].partition(".")[0] == other[0].partition(".")[0]
 
 
 if __name__ == "__main__":

@@ -1,77 +1,78 @@
-"""Removes near duplicates and searches by object, in outputs of `gwm segment write_embeddings=true`.
+"""Removes near duplicates and searches by object with scikit-learn, after `gwm segment write_embeddings=true`.
 
-    python similar_images.py deduplicate MASKS KEPT.parquet     # prints each copy beside the image that is kept
-    python similar_images.py search MASKS QUERIES               # prints the best matches of each mask in QUERIES
-
-It needs scikit-learn, whose search is exact. For millions of images, put the same vectors into an index such as FAISS.
+python similar_images.py deduplicate MASKS FOLDER KEPT.parquet    # FOLDER has the image and video files
+python similar_images.py search MASKS QUERIES                     # QUERIES is another output, or the same
 """
 
 import sys
 from collections.abc import Iterator
+from functools import lru_cache
+from typing import Any
 
+import cv2
 import numpy as np
-import numpy.typing as npt
-import pyarrow as pa
 import pyarrow.parquet as pq
 from sklearn.neighbors import NearestNeighbors
+from sklearn.preprocessing import normalize
 
-MIN_COPY_SIMILARITY = 0.9
-"""The cosine similarity of two image embeddings from which one image counts as a copy; chosen on DUTS."""
-QUERIES_AT_ONCE = 256
-"""So many images are compared with all others at a time, which bounds the memory if many of them are alike."""
-NUM_MATCHES = 5
-"""The number of results that a search gives for each query."""
+MIN_SIMILARITY = 0.85  # the cosine of two image embeddings from which one image may be a copy of the other
+MIN_MATCHES = 15  # so many matching keypoints tell a copy from another photograph of the same subject
+Place = tuple[str, int | None]  # a file's name, and in a video the frame's number
 
 
-def read_rows(masks: str, column: str) -> tuple[pa.Table, npt.NDArray[np.float32]]:
-    """Returns the rows that have this embedding, the widest images first, and their vectors at unit length."""
-    rows = pq.read_table(f"{masks}/shards")
+def read_rows(masks: str, column: str) -> tuple[Any, list[Place], Any]:
+    """Returns the rows that have this embedding, the widest images first, with their places and unit vectors."""
+    rows = pq.read_table(f"{masks}/shards").sort_by([("width_px", "descending"), ("source", "ascending")])
     rows = rows.filter(rows[column].is_valid())
-    rows = rows.sort_by([("width_px", "descending"), ("source", "ascending"), ("frame_index", "ascending")])
-    vectors = np.stack(rows[column].to_numpy()).astype(np.float32)  # products would overflow in int8
-    return rows, vectors / np.linalg.norm(vectors, axis=1, keepdims=True)
+    places = list(zip(rows["source"].to_pylist(), rows["frame_index"].to_pylist(), strict=True))
+    return rows, places, normalize(np.stack(rows[column].to_numpy()).astype(np.float32))
 
 
-def names_of(rows: pa.Table) -> list[str]:
-    """Returns the name of each row's image, or that of its video with the frame's number."""
-    places = zip(rows["source"].to_pylist(), rows["frame_index"].to_pylist(), strict=True)
-    return [source if frame is None else f"{source}#{frame}" for source, frame in places]
+@lru_cache(1024)
+def keypoints_of(folder: str, place: Place) -> tuple[Any, Any]:
+    """Returns the positions and SIFT descriptors of the keypoints in an image or frame."""
+    file = cv2.VideoCapture(f"{folder}/{place[0]}", cv2.CAP_FFMPEG)
+    file.set(cv2.CAP_PROP_POS_FRAMES, place[1] or 0)
+    if (image := file.read()[1]) is None:
+        raise OSError(f"OpenCV cannot read {folder}/{place[0]}.")
+    scale = 320 / max(image.shape)
+    small = cv2.resize(image, None, fx=scale, fy=scale, interpolation=cv2.INTER_AREA)
+    points, descriptors = cv2.SIFT.create(300, contrastThreshold=0.01).detectAndCompute(small, None)
+    return cv2.KeyPoint.convert(points), descriptors
 
 
-def find_originals(vectors: npt.NDArray[np.float32]) -> npt.NDArray[np.int64]:
-    """Returns for each row the first kept row of which it is a copy, or else its own number."""
-    radius = np.sqrt(2 - 2 * MIN_COPY_SIMILARITY)  # the distance of two unit vectors with that cosine
-    index = NearestNeighbors(radius=radius).fit(vectors)
-    originals = np.full(len(vectors), -1)
-    while len(undecided := np.flatnonzero(originals < 0)[:QUERIES_AT_ONCE]):
-        for row, alike in zip(undecided, index.radius_neighbors(vectors[undecided])[1], strict=True):
-            if originals[row] < 0:
-                originals[alike[originals[alike] < 0]] = row
-    return originals
+def is_copy(folder: str, first: Place, second: Place) -> bool:
+    """Returns whether shifting, scaling and rotating one image brings enough of its keypoints onto the other's."""
+    (points, descriptors), (others, other_descriptors) = (keypoints_of(folder, at) for at in (first, second))
+    if min(len(points), len(others)) < MIN_MATCHES:
+        return False
+    matches = cv2.BFMatcher(crossCheck=True).match(descriptors, other_descriptors)
+    starts, ends = points[[m.queryIdx for m in matches]], others[[m.trainIdx for m in matches]]
+    return len(matches) >= MIN_MATCHES and cv2.estimateAffinePartial2D(starts, ends)[1].sum() >= MIN_MATCHES
 
 
-def deduplicate(masks: str, kept: str) -> Iterator[tuple[str, str]]:
-    """Writes the rows that are no copies to a Parquet file; yields the names of each copy and its original."""
-    rows, vectors = read_rows(masks, "image_embedding")
-    originals = find_originals(vectors)
-    is_copy = originals != np.arange(len(rows))
-    pq.write_table(rows.filter(~is_copy), kept)
-    names = names_of(rows)
-    for row in np.flatnonzero(is_copy):
-        yield names[row], names[originals[row]]
+def deduplicate(masks: str, folder: str, kept: str) -> Iterator[tuple[Place, Place]]:
+    """Yields each copy with its original, and then writes the other rows to a Parquet file."""
+    rows, places, vectors = read_rows(masks, "image_embedding")
+    index = NearestNeighbors(radius=np.sqrt(2 - 2 * MIN_SIMILARITY)).fit(vectors)
+    is_kept = np.ones(len(rows), np.bool_)
+    for row in filter(is_kept.item, range(len(rows))):
+        for other in index.radius_neighbors(vectors[[row]], return_distance=False)[0]:
+            if other > row and is_kept[other] and is_copy(folder, places[row], places[other]):
+                is_kept[other] = False
+                yield places[other], places[row]
+    pq.write_table(rows.filter(is_kept), kept)
 
 
-def search(masks: str, queries: str) -> Iterator[tuple[str, ...]]:
-    """Yields the name of each query, followed by those of the images whose objects are most like its own."""
-    rows, vectors = read_rows(masks, "mask_embedding")
-    query_rows, query_vectors = read_rows(queries, "mask_embedding")
-    index = NearestNeighbors(n_neighbors=min(NUM_MATCHES, len(rows))).fit(vectors)
-    names = names_of(rows)
-    for query, matches in zip(names_of(query_rows), index.kneighbors(query_vectors)[1], strict=True):
-        yield query, *(names[row] for row in matches)
+def search(masks: str, queries: str, num_results: int = 5) -> Iterator[list[Place]]:
+    """Yields each query, followed by the images whose objects are most like its own."""
+    _, places, vectors = read_rows(masks, "mask_embedding")
+    _, query_places, query_vectors = read_rows(queries, "mask_embedding")
+    index = NearestNeighbors(n_neighbors=min(num_results, len(places))).fit(vectors)
+    for query, results in zip(query_places, index.kneighbors(query_vectors)[1], strict=True):
+        yield [query, *(places[row] for row in results)]
 
 
 if __name__ == "__main__":
-    command = {"deduplicate": deduplicate, "search": search}[sys.argv[1]]
-    for line in command(*sys.argv[2:]):
-        print(*line, sep="\t")
+    for line in {"deduplicate": deduplicate, "search": search}[sys.argv[1]](*sys.argv[2:]):
+        print(*(source if frame is None else f"{source}#{frame}" for source, frame in line), sep="\t")

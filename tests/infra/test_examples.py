@@ -35,28 +35,29 @@ def test_an_example_stays_short(name: str, limit: int) -> None:
 
 @pytest.mark.variant
 def test_copies_are_removed_and_objects_are_found(tmp_path: Path) -> None:
-    angles = {"small.jpg": 0.2, "large.jpg": 0.0, "near-small.jpg": 0.6, "other.jpg": 1.5}
-    vectors = [[round(127 * np.cos(angle)), round(127 * np.sin(angle))] for angle in angles.values()]
+    noise = np.random.default_rng(0).integers(0, 256, (3, 24, 32, 3), np.uint8)
+    first, second, third = (cv2.resize(each, (320, 240), interpolation=cv2.INTER_CUBIC) for each in noise)
+    cv2.imwrite(f"{tmp_path}/large.png", first)
+    cv2.imwrite(f"{tmp_path}/copy.jpg", first[12:-12:2, 16:-16:2])
+    cv2.imwrite(f"{tmp_path}/alike.jpg", second[::2, ::2])
+    scenes.write_video(tmp_path / "video.mp4", np.stack([third, first]))
     columns = {
-        "source": [*angles, "broken.jpg"],
-        "frame_index": pa.nulls(5, pa.int32()),
-        "width_px": [200, 400, 100, 100, None],
-        "image_embedding": pa.array([*vectors, None], EMBEDDING_TYPE),
-        "mask_embedding": pa.array([[127, 0], None, [0, 127], [127, 20], None], EMBEDDING_TYPE),
+        "source": ["copy.jpg", "large.png", "alike.jpg", "video.mp4", "video.mp4", "broken.jpg"],
+        "frame_index": [None, None, None, 0, 1, None],
+        "width_px": [144, 320, 160, 320, 320, None],
+        "image_embedding": pa.array([[127, 9], [127, 0], [127, 0], [0, 127], [127, 0], None], EMBEDDING_TYPE),
+        "mask_embedding": pa.array([[127, 0], [127, 20], [0, 127], None, None, None], EMBEDDING_TYPE),
     }
     (tmp_path / "shards").mkdir()
     pq.write_table(pa.table(columns), tmp_path / "shards/all.parquet")
     example = runpy.run_path(str(EXAMPLES / "similar_images.py"))
 
-    assert [*example["deduplicate"](tmp_path, tmp_path / "kept.parquet")] == [("small.jpg", "large.jpg")]
+    large, copy, alike = ((name, None) for name in ("large.png", "copy.jpg", "alike.jpg"))
+    pairs = example["deduplicate"](tmp_path, tmp_path, tmp_path / "kept.parquet")
+    assert dict(pairs) == {copy: large, ("video.mp4", 1): large}
     kept = pq.read_table(tmp_path / "kept.parquet")["source"].to_pylist()
-    assert kept == ["large.jpg", "near-small.jpg", "other.jpg"]  # likeness to a copy makes no copy
-    assert next(example["search"](tmp_path, tmp_path)) == (
-        "small.jpg",
-        "small.jpg",
-        "other.jpg",
-        "near-small.jpg",
-    )
+    assert kept == ["large.png", "video.mp4", "alike.jpg"]
+    assert next(example["search"](tmp_path, tmp_path)) == [large, large, copy, alike]  # the query comes first
 
 
 @pytest.mark.slow
