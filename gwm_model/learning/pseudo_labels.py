@@ -29,7 +29,7 @@ SCENERY_WEIGHT = 0.5
 
 
 def confirmed_by_flow(
-    labels: Float[Tensor, "B h w"], flow: Float[Tensor, "B G 2 H W"]
+    labels: Float[Tensor, "B h w"], flow: Float[Tensor, "B G 2 H W"], energy: Float[Tensor, " B"]
 ) -> Float[Tensor, "B h w"]:
     """Lowers the pseudo-labels of cells that move like the background, in frames in which something clearly moves.
 
@@ -39,13 +39,13 @@ def confirmed_by_flow(
     background = (1 - labels.clamp_min(0) / SURE).repeat_interleave(flow.shape[1], 0)
     residuals = flows - fit_motion(background[:, None], flows)[:, 0]
     cell_energy = residuals.square().view(len(flow), -1, *labels.shape[1:]).mean(1)
-    frame_energy = _energy_of_motion(flow)[:, None, None]
+    frame_energy = energy[:, None, None]
     evidence = cell_energy / (cell_energy + SLOW_SHARE * frame_energy).clamp_min(1e-6)
     noise_share = _noise_share(frame_energy)
     return torch.where(labels == NO_LABEL, labels, labels * (noise_share + (1 - noise_share) * evidence))
 
 
-def _energy_of_motion(flow: Float[Tensor, "B G 2 H W"]) -> Float[Tensor, " B"]:
+def energy_of_motion(flow: Float[Tensor, "B G 2 H W"]) -> Float[Tensor, " B"]:
     """Returns each frame's mean squared flow that the camera's motion leaves unexplained."""
     return unexplained_energy(flow.flatten(0, 1)).view(len(flow), -1).mean(1)
 
@@ -56,10 +56,10 @@ def _noise_share(energy: Tensor) -> Tensor:
 
 
 def pseudo_label_loss(
-    logits: Float[Tensor, "B h w"], labels: Float[Tensor, "B h w"], flow: Float[Tensor, "B G 2 H W"]
+    logits: Float[Tensor, "B h w"], labels: Float[Tensor, "B h w"], energy: Float[Tensor, " B"]
 ) -> Float[Tensor, ""]:
-    """Returns the batch's mean pseudo-label loss, in which confident cells and frames with little motion weigh most."""
-    weight = MIN_WEIGHT + (MAX_WEIGHT - MIN_WEIGHT) * _noise_share(_energy_of_motion(flow))
+    """Returns the batch's mean pseudo-label loss, in which confident cells and a low `energy_of_motion` weigh most."""
+    weight = MIN_WEIGHT + (MAX_WEIGHT - MIN_WEIGHT) * _noise_share(energy)
     return torch.mean(weight * label_losses(logits, labels))
 
 

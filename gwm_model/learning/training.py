@@ -28,6 +28,7 @@ from gwm_model.learning.optimisation import (
 )
 from gwm_model.learning.pseudo_labels import (
     confirmed_by_flow,
+    energy_of_motion,
     label_losses,
     patch_label_losses,
     pseudo_label_loss,
@@ -177,8 +178,9 @@ def _loss_against_labels(
     flow: Float[Tensor, "B G 2 H W"],
 ) -> Float[Tensor, ""]:
     """Returns the loss that ties the default head's regions to what moves, and to the scenery."""
-    labels = confirmed_by_flow(labels, flow)
-    loss = pseudo_label_loss(moving_logits(logits), labels, flow)
+    energy = energy_of_motion(flow)
+    labels = confirmed_by_flow(labels, flow, energy)
+    loss = pseudo_label_loss(moving_logits(logits), labels, energy)
     has_scenery = logits.shape[1] > 2
     return loss + SALIENCY_WEIGHT * saliency_loss(logits, prior, labels) if has_scenery else loss
 

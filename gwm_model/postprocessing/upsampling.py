@@ -9,7 +9,7 @@ each other, and pixels of like colour however far apart, are drawn to the same r
 solves it by mean-field inference, on one CPU.
 """
 
-from itertools import product
+from functools import reduce
 
 import cv2
 import numpy as np
@@ -71,9 +71,10 @@ def guided_upsample(
     models = local_models(masks, guide, config).flatten(1, 2)
     models = F.interpolate(models, images.shape[-2:], mode="bilinear")
     models = models.view(*masks.shape[:2], 4, *images.shape[-2:])
-    colour_term = (models[:, :, :3] * images[:, None]).sum(2)
-    offsets = models[:, :, 3]
-    return colour_term + offsets
+    *slopes, filtered = models.unbind(2)
+    for slope, colour in zip(slopes, images[:, :, None].unbind(1), strict=True):
+        filtered = torch.addcmul(filtered, slope, colour)
+    return filtered
 
 
 def local_models(
@@ -96,13 +97,12 @@ def _window_mean(maps: Float[Tensor, "B *C h w"], radius: int) -> Float[Tensor, 
 
 
 def _window_sum(maps: Float[Tensor, "*C h w"], radius: int) -> Float[Tensor, "*C h w"]:
-    """Sums over square windows, with the same rounding as `avg_pool2d`, which a CPU does not vectorise."""
+    """Sums over square windows, first down and then across. A CPU does not vectorise `avg_pool2d`."""
     height, width = maps.shape[-2:]
     padded = F.pad(maps, [radius] * 4)
-    sums = torch.zeros_like(maps)
-    for top, left in product(range(2 * radius + 1), repeat=2):
-        sums += padded[..., top : top + height, left : left + width]
-    return sums
+    offsets = range(2 * radius + 1)
+    columns = reduce(torch.add, (padded[..., top : top + height, :] for top in offsets))
+    return reduce(torch.add, (columns[..., left : left + width] for left in offsets))
 
 
 def _outer_products(

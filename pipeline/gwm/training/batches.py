@@ -236,7 +236,11 @@ class BatchLoader:
         return next((cache for cache in [*self._caches.values()] if cache.holds(frame_id)), None)
 
     def cache_for(self, sample: CachedFrame) -> SampleCache:
-        """Returns the cache for samples of this shape."""
+        """Returns the cache for samples of this shape.
+
+        A frame has the same slot in each of these sparse files, and fills only one. So together they take about
+        `max_bytes`, as samples of all shapes have about one size.
+        """
         height, width = sample.pseudo_label.shape
         if (height, width) not in self._caches:
             file = nameless_file(self.config.cache.directory)

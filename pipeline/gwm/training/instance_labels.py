@@ -39,6 +39,7 @@ from gwm_model.detector.labels.sam import (
 from gwm_model.detector.objects import Instance
 from gwm_model.images import Image, digest_of, downscaled_size, resize_image, resize_map
 from gwm_model.learning.pseudo_labels import NO_LABEL
+from gwm_model.networks.precision import autocast
 from gwm_model.postprocessing.sam import QUICK_SIDE_PX, Sam, load_sam
 
 
@@ -256,7 +257,8 @@ class InstanceLabeller:
             url = storage.join(self._folder, f"{name}.bin")
             outlines = _read_outlines(url, crop)
             if outlines is None:
-                outlines = compute()
+                with autocast(self._loader.device, self._loader.config.precision):
+                    outlines = compute()
                 _write_outlines(url, outlines)
                 computed_urls.append(url)
             return outlines

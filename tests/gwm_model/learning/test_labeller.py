@@ -17,7 +17,7 @@ from gwm_model.learning.labeller import (
     without_overlays,
 )
 from gwm_model.learning.motion_agreement import motion_agreement
-from gwm_model.learning.pseudo_labels import NO_LABEL, SURE, pseudo_label_loss
+from gwm_model.learning.pseudo_labels import NO_LABEL, SURE, energy_of_motion, pseudo_label_loss
 from gwm_model.scene.alignment import alignment
 from gwm_model.scene.background import Background, NumberedFrame, temporal_variation
 from tests.helpers.paths import PROJECT
@@ -169,7 +169,7 @@ def test_the_loss_follows_sure_labels_and_yields_where_the_flow_is_decisive() ->
     flow = torch.zeros(2, 1, 2, 8, 8)
     flow[1, ..., 2:5, 2:5] = 10.0
     logits = torch.zeros(2, 8, 8, requires_grad=True)
-    pseudo_label_loss(logits, labels, flow).backward()
+    pseudo_label_loss(logits, labels, energy_of_motion(flow)).backward()
     still, decisive = -logits.grad[:, 0, :4]
     assert still.sign().tolist() == decisive.sign().tolist() == [1, -1, 0, 0]
     assert still[0] > 5 * decisive[0]

@@ -84,7 +84,7 @@ def test_a_small_object_is_learned_that_the_general_model_takes_for_scenery(seed
     for _ in range(120):
         logits = moving_logits(head([features], torch.full((1, 3, 48, 48), 0.5)))
         optimizer.zero_grad()
-        pseudo_label_loss(logits, SURE * labels, torch.zeros(len(labels), 1, 2, 8, 8)).backward()
+        pseudo_label_loss(logits, SURE * labels, torch.zeros(len(labels))).backward()
         optimizer.step()
     assert ((logits > 0) != labels).sum() < 4
 
