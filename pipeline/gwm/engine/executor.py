@@ -82,10 +82,9 @@ class Executor:
         """Runs the stages, and again if Ray's workers were too slow to start and the units that are left are known."""
         knows_units_left = callable(pending) or isinstance(pending, Sequence)
         for num_starts in count(1):
+            units = pending() if callable(pending) else pending
             try:
-                for result in self.run_once(
-                    stages, pending() if callable(pending) else pending, faulty_devices
-                ):
+                for result in self.run_once(stages, units, faulty_devices):
                     knows_units_left = callable(pending)
                     yield result
             except Exception as error:

@@ -80,6 +80,13 @@ OF_POOLS = Hooks(
 
 OF_START = Hooks(
     "it may not start on a busy machine",
-    ("ray._private.parameter:RayParams.update_if_absent",),
+    (
+        "ray._private.node:Node.start_raylet",
+        "ray._raylet:persist_port",
+        # Of a node:
+        "_ray_params.update",
+        "get_session_dir_path",
+        "node_id",
+    ),
 )
-"""The names with which `ray_start.py` gives a local Ray's agents their ports."""
+"""The names that `agent_ports.py` uses."""

@@ -24,7 +24,7 @@ from gwm.common.console import say_once
 from gwm.common.errors import GwmError
 from gwm.common.placement import ClusterPlacement
 from gwm.common.torch_setup import SPIN_COUNT, usable_gpus
-from gwm.engine import ray_hooks
+from gwm.engine.agent_ports import without_waiting_for_agents
 from gwm.engine.failures import LOCAL_ENVIRONMENT, set_data_context
 from gwm.io import config_paths
 from gwm_model.config import BACKBONE_VARIABLE, RAFT_VARIABLE
@@ -44,14 +44,6 @@ Even without a dashboard, Ray starts the dashboard's process for usage statistic
 queries the metadata addresses of clouds to find out where it runs. Ray continues without the process if it cannot bind
 its port, and there is no port -1.
 """
-
-AGENT_PORTS = (
-    "dashboard_agent_listen_port",
-    "metrics_agent_port",
-    "metrics_export_port",
-    "runtime_env_agent_port",
-)
-"""The parameters of a Ray node that are ports of its agents."""
 
 LONGEST_TMPDIR = 36
 """The longest usable TMPDIR, in characters. Ray puts sockets below it, and Linux limits a socket's path to 107."""
@@ -217,7 +209,7 @@ def _start_local() -> None:
     try:
         # Ray would also count the cores that this process may not run on, and the GPUs that torch cannot use.
         resources = {"num_cpus": joblib.cpu_count(), "num_gpus": usable_gpus()}
-        with _ports_for_agents():
+        with without_waiting_for_agents():
             _init(address="local", **resources, **NO_DASHBOARD, **_short_folder())
     except Exception as error:
         if "AF_UNIX" in str(error):
@@ -230,39 +222,6 @@ def _start_local() -> None:
             "Ray did not start in time; this machine may be too busy. Run the command again later."
         ) from error
     local_ray.is_own = True
-
-
-@contextlib.contextmanager
-def _ports_for_agents() -> Iterator[None]:
-    """Makes ray.init give its agents their ports, as only `ray start` can do in a public way.
-
-    Otherwise the node waits for the agents to choose them, and ends if they take more than 15 s, as under load.
-    """
-    if not ray_hooks.OF_START.are_there():
-        yield
-        return
-    from ray._private import parameter
-
-    ports = {name: _unused_port() for name in AGENT_PORTS}
-    original = parameter.RayParams
-
-    def with_ports(**options: Any) -> Any:
-        parameters = original(**options)
-        parameters.update_if_absent(**ports)  # type: ignore[no-untyped-call]
-        return parameters
-
-    vars(parameter)["RayParams"] = with_ports
-    try:
-        yield
-    finally:
-        vars(parameter)["RayParams"] = original
-
-
-def _unused_port() -> int:
-    """Returns a free port. A closed connection keeps the system from giving it to anybody else for a minute."""
-    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()):
-        server.accept()[0].close()
-        return int(server.getsockname()[1])
 
 
 def _draw_token() -> None:

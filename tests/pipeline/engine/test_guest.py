@@ -95,6 +95,7 @@ def test_a_local_ray_waits_for_agents_that_start_slowly(tmp_path: Path) -> None:
         timeout=600,
     )
     assert (done.returncode, done.stdout.split()) == (0, ["done"]), done.stderr
+    assert "gwm: warning" not in done.stderr
 
 
 def test_a_job_whose_workers_start_too_slowly_begins_again_with_the_units_that_are_left(
