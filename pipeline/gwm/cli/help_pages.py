@@ -213,8 +213,10 @@ Common options:
   images=PHOTOS           where the segmented images are, if they have moved;
                           or a list of some of them, to export only these
   polygons=true           write polygons in COCO, CVAT and YouTube-VIS files
-  min_quality=0.5         leave out masks that are less sharp
-  min_object_score=0.6    leave out images without the trained objects
+  min_quality=0.6         leave out masks that are less sharp: most bad ones,
+                          and some good ones
+  min_object_score=0.6    leave out images without the trained objects;
+                          the training report has a value for your model
   min_confidence=0.5      leave out objects that are less confident
 """
 

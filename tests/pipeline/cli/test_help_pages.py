@@ -208,7 +208,7 @@ def test_the_advice_on_segment_and_export(folder: Path) -> None:
     assert isinstance(coco("")["annotations"][0]["segmentation"], dict)
     assert isinstance(coco("polygons=true")["annotations"][0]["segmentation"], list)
     qualities = pq.read_table("masks/shards")["quality"].to_pylist()
-    assert len(coco("min_quality=0.5")["images"]) == sum(each >= 0.5 for each in qualities) < len(qualities)
+    assert len(coco("min_quality=0.6")["images"]) == sum(each >= 0.6 for each in qualities) < len(qualities)
 
 
 def test_the_advice_on_serve(folder: Path) -> None:
