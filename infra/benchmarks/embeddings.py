@@ -48,8 +48,10 @@ def main(work: Path, true_masks: Path, *folders: Path) -> None:
     for mask, street in zip(masks, cycle(sorted((DATA / "unseen/streets/stills/images").iterdir()))):
         write_pasted(photographs[mask.stem], mask, street, work / f"pasted/{mask.stem}.jpg")
     for name in ("corpus", "pasted"):
-        options = {"model": "builtin", "write_embeddings": True, "write_files": False, "frames": False}
-        gwm.segment(work / name, work / f"{name}-masks", **options)
+        output = work / f"{name}-masks"
+        gwm.segment(
+            work / name, output, model="builtin", write_embeddings=True, write_files=False, frames=False
+        )
 
     pairs = [*EXAMPLE["deduplicate"](f"{work}/corpus-masks", f"{work}/corpus", f"{work}/kept.parquet")]
     wrong = [pair for pair in pairs if not show_one_photograph(*pair)]

@@ -74,5 +74,6 @@ def search(masks: str, queries: str, num_results: int = 5) -> Iterator[list[Plac
 
 
 if __name__ == "__main__":
-    for line in {"deduplicate": deduplicate, "search": search}[sys.argv[1]](*sys.argv[2:]):
+    commands: dict[str, Any] = {"deduplicate": deduplicate, "search": search}
+    for line in commands[sys.argv[1]](*sys.argv[2:]):
         print(*(source if frame is None else f"{source}#{frame}" for source, frame in line), sep="\t")
