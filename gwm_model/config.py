@@ -16,7 +16,7 @@ Objective = Literal["expected", "composite"]
 Residual = Literal["squared", "root", "log"]
 MergeMethod = Literal["exact", "scikit_learn"]
 Precision = Literal["auto", "float32", "bfloat16"]
-"""A network's numeric precision: `auto` is bfloat16 on GPUs that have it and on CPUs with AMX, else float32."""
+"""A network's numeric precision: `auto` is bfloat16 on GPUs and CPUs that have instructions for it, else float32."""
 InferencePrecision = Literal[Precision, "int8"]
 """A trained segmenter's precision; here `auto` also takes int8, on CPUs where that is faster than float32."""
 RefineStep = Literal["crop_refinement", "colour_cut", "remove_specks", "remove_faint_components"]
@@ -77,7 +77,7 @@ class FlowEstimatorConfig:
     iterations: int = 12
     """The number of RAFT's update iterations; other estimators use their own defaults."""
     precision: Precision = "auto"
-    """auto: bfloat16 on GPUs and on CPUs with AMX, which moves the flow by 0.01 px on average, and else float32."""
+    """auto: bfloat16 where that is faster, which moves the flow by 0.01 px on average, and else float32."""
 
     def __post_init__(self) -> None:
         at_least(1, iterations=self.iterations)

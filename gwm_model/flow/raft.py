@@ -35,7 +35,7 @@ class Raft:
     """Estimates the optical flow of a clip's frame pairs with RAFT.
 
     A batch holds at most `pairs_per_batch` pairs: fewer where their correlation would exceed PYRAMID_BYTES, and half as
-    many after the device ran out of memory. With bfloat16 the networks run under autocast; correlation, lookup
+    many after the device ran out of memory. With bfloat16 all products run under autocast; the lookup, its
     coordinates and flow stay float32.
     """
 
@@ -144,7 +144,7 @@ class Raft:
         hidden = _channels_last(torch.tanh(context[:, :num_hidden]))
         with autocast(self.device, self.precision):
             shares = [unit.context_shares(F.relu(context[:, num_hidden:])) for unit in self.recurrent_units]
-        pyramid = _correlation_pyramid(first.float(), second.float(), network.corr_block.num_levels)
+            pyramid = _correlation_pyramid(first.float(), second.float(), network.corr_block.num_levels)
         rows, columns = torch.meshgrid(*(torch.arange(side) for side in first.shape[2:]), indexing="ij")
         coordinates = torch.stack([columns, rows]).float().to(self.device).expand(len(first), -1, -1, -1)
         flow = torch.zeros_like(coordinates)
@@ -253,7 +253,7 @@ def _correlation_pyramid(
     for level in range(num_levels):
         if level:
             second = F.avg_pool2d(second, 2)
-        pyramid.append((cells @ second.flatten(2)).view(-1, 1, *second.shape[2:]))
+        pyramid.append((cells @ second.flatten(2)).float().view(-1, 1, *second.shape[2:]))
     return pyramid
 
 

@@ -46,6 +46,7 @@ from gwm_model.inference.transfer import outputs_on_cpu
 from gwm_model.inference.uncrop import flow_without_bars, images_without_bars, uncropped
 from gwm_model.inference.video_decision import FrameFlow, VideoDecision
 from gwm_model.networks.heads import LinearProbe
+from gwm_model.networks.precision import floating_dtype
 from gwm_model.networks.segmenter import Segmenter
 from gwm_model.postprocessing.decoder import decoded
 from gwm_model.stills import Downscaler, input_size, shrink_quickly
@@ -231,7 +232,8 @@ class ObjectFinder(RegionPredictor):
         for index, region_of_interest in enumerate(within):
             if region_of_interest is not None:
                 coarse[index] = only_near(coarse[index], contents[index].crop_maps(region_of_interest))
-        refined = decoded(resized, coarse, self.refine, self._images_at_once)
+        dtype = floating_dtype(self.device, self.precision)
+        refined = decoded(resized, coarse, self.refine, self._images_at_once, dtype)
         return [
             replace(output, probability=probability, is_refined=True)
             for output, probability in zip(outputs, refined, strict=True)

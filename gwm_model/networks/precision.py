@@ -1,7 +1,7 @@
 """Chooses float32, bfloat16 or int8 for a network on a device."""
 
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager, nullcontext
 from importlib.util import find_spec
 from typing import Literal
 
@@ -58,17 +58,18 @@ def int8_obstacle(network: nn.Module, device: torch.device | str) -> str | None:
     return None
 
 
-def autocast(device: torch.device, precision: InferencePrecision) -> AbstractContextManager[object]:
-    """Returns a context manager in which a network on the device computes with this precision."""
-    if precision == "int8":
-        return _mixed_int8()
-    return torch.autocast(device.type, torch.bfloat16, enabled=precision_on(device, precision) == "bfloat16")
+def floating_dtype(device: torch.device, precision: InferencePrecision) -> torch.dtype:
+    """Returns the dtype of the layers that are not quantised. Beside int8, it is the faster one on the device."""
+    floating = precision_on(device, "auto" if precision == "int8" else precision)
+    return torch.bfloat16 if floating == "bfloat16" else torch.float32
 
 
 @contextmanager
-def _mixed_int8() -> Iterator[None]:
-    """Runs DINOv2's blocks in int8, and all other layers in bfloat16 if the CPU is faster with it."""
-    with int8_products(), autocast(torch.device("cpu"), "auto"):
+def autocast(device: torch.device, precision: InferencePrecision) -> Iterator[None]:
+    """Makes networks on the device compute with this precision. In int8, only DINOv2's blocks are quantised."""
+    in_bfloat16 = floating_dtype(device, precision) == torch.bfloat16
+    quantised = int8_products() if precision == "int8" else nullcontext()
+    with quantised, torch.autocast(device.type, torch.bfloat16, enabled=in_bfloat16):
         yield
 
 

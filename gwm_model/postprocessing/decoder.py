@@ -139,7 +139,7 @@ class MaskRefiner(nn.Module):
             cues = cues.contiguous(memory_format=torch.channels_last)
         precision = torch.autocast(maps.device.type, torch.bfloat16) if self.training else nullcontext()
         with precision:
-            corrections = self.network(cues)
+            corrections = self.network(cues.to(next(self.network.parameters()).dtype))
         # A cell's eight channels are the two corrections of its 2 x 2 pixels.
         corrections = F.pixel_shuffle(corrections.float().contiguous(), 2)
         return F.interpolate(corrections, maps.shape[2:], mode="bilinear")
@@ -168,11 +168,12 @@ class MaskRefiner(nn.Module):
 
 
 @cache
-def load_decoder(device: torch.device | str = "cpu") -> MaskRefiner:
-    """Loads the mask refiner that ships with gwm, once per device."""
+def load_decoder(device: torch.device | str = "cpu", dtype: torch.dtype = torch.float32) -> MaskRefiner:
+    """Loads the mask refiner that ships with gwm, once per device and `dtype`, which is that of its U-Net."""
     with torch.random.fork_rng([]), torch.inference_mode(False):
         decoder = MaskRefiner()
         decoder.load_state_dict(load_file(WEIGHTS_FILE))
+        decoder.network.to(dtype)
         return decoder.requires_grad_(False).eval().to(device)
 
 
@@ -181,12 +182,13 @@ def decoded(
     coarse: Sequence[Float[Tensor, "h w"]],
     config: RefineConfig,
     batch_size: int,
+    dtype: torch.dtype = torch.float32,
 ) -> list[Float[Tensor, "H W"]]:
     """Runs the mask refiner on images of any shapes; returns probabilities on the device of the coarse ones."""
     if not coarse:
         return []
     device = coarse[0].device
-    refiner = load_decoder(device)
+    refiner = load_decoder(device, dtype)
 
     @torch.inference_mode()
     def refine(batch: Tensor) -> dict[int, Tensor]:

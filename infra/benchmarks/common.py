@@ -60,16 +60,21 @@ class Compared(Generic[T, U]):
 
 
 def side_by_side(
-    reference: Callable[[], T], ours: Callable[[], U], *, rounds: int = 3, warmup: int = 1
+    reference: Callable[[], T],
+    ours: Callable[[], U],
+    *,
+    rounds: int = 3,
+    warmup: int = 1,
+    clock: Callable[[], float] = time.perf_counter,
 ) -> Compared[T, U]:
     """Runs both in turn, so that what slows the machine slows both."""
     seconds: list[tuple[float, float]] = []
     for number in range(warmup + rounds):
-        began = time.perf_counter()
+        began = clock()
         expected = reference()
-        between = time.perf_counter()
+        between = clock()
         result = ours()
-        ended = time.perf_counter()
+        ended = clock()
         if number >= warmup:
             seconds.append((between - began, ended - between))
     return Compared(

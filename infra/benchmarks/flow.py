@@ -1,5 +1,6 @@
 """Optical flow beside torchvision's own way, which passes both frames of every pair through the whole network."""
 
+import time
 from functools import partial
 from itertools import islice
 from statistics import fmean
@@ -11,6 +12,7 @@ from common import DATA, davis_frames, read_frames, report, rounded, side_by_sid
 
 from gwm.common.torch_setup import keep_memory
 from gwm.labels.mask_files import read_mask_file
+from gwm_model.config import Precision
 from gwm_model.flow.estimator import FlowEstimator, load_flow_estimator
 from gwm_model.flow.motion import fit_motion
 from gwm_model.flow.raft_weights import load_raft_network
@@ -88,25 +90,29 @@ def with_fewer_updates() -> None:
     report("flow", case, "points of outline J lost", their_j - our_j, at_most=1, **rounded(gwm_j=our_j))
 
 
+def beside_torchvision(name: str, precision: Precision) -> tuple[float, dict[str, float]]:
+    """Returns how many times as fast as torchvision's gwm's RAFT is, with both CPU times; their flows must agree."""
+    keep_memory()  # as a job's workers do
+    frames = torch.from_numpy(read_frames(davis_frames("camel", FRAMES), 240, 432)).permute(0, 3, 1, 2)
+    weights = str(DATA / "weights" / WEIGHTS[name])
+    estimator = load_flow_estimator(name, weights, UPDATES, precision=precision)
+    theirs = partial(pair_by_pair, load_raft_network(name, weights).eval(), frames)
+    compared = side_by_side(theirs, partial(at_once, estimator, frames), rounds=1, clock=time.process_time)
+    error_px = float((compared.result - compared.expected).norm(dim=1).mean())
+    assert error_px < (0.002 if estimator.precision == "float32" else 0.05)
+    return compared.ratio, rounded(
+        torchvision_s=compared.reference_s, gwm_s=compared.ours_s, error_px=error_px
+    )
+
+
 def main() -> None:
     """Prints a row for each network, and two for fewer updates."""
-    keep_memory()  # as a job's workers do
+    keep_memory()
     with_fewer_updates()
-    frames = torch.from_numpy(read_frames(davis_frames("camel", FRAMES), 240, 432)).permute(0, 3, 1, 2)
-    for name, file in WEIGHTS.items():
-        weights = str(DATA / "weights" / file)
-        estimator = load_flow_estimator(name, weights, UPDATES, precision="float32")
-        theirs = partial(pair_by_pair, load_raft_network(name, weights).eval(), frames)
-        compared = side_by_side(theirs, partial(at_once, estimator, frames), rounds=1)
-        torch.testing.assert_close(compared.result, compared.expected, atol=0.02, rtol=0)
-        report(
-            "flow",
-            f"{name}, {FRAMES} frames of 240 x 432, both directions",
-            "times the speed of torchvision's way",
-            compared.ratio,
-            at_least=1,
-            **rounded(torchvision_s=compared.reference_s, gwm_s=compared.ours_s),
-        )
+    for name in WEIGHTS:
+        ratio, details = beside_torchvision(name, "auto")
+        case = f"{name}, {FRAMES} frames of 240 x 432, both directions"
+        report("flow", case, "times the speed of torchvision's way", ratio, at_least=1, **details)
 
 
 if __name__ == "__main__":

@@ -560,7 +560,7 @@ class SegmentConfig:
     batch_size: int | None = None
     """Images in one forward pass; by default 2 on CPUs and 64 on a GPU."""
     precision: InferencePrecision = "auto"
-    """The network's precision. auto: bfloat16 on GPUs and on CPUs with AMX, int8 where that is faster, else float32."""
+    """The network's precision. auto is the fastest on the device: bfloat16, int8 or float32."""
     chunk_images: int = 64
     """Images in one chunk, the unit of work. For a new output of 20,000 images or more, this default becomes 256;
     with `tiles`, it is 128 on GPUs and falls on CPUs. A rerun may change it, except for videos that were started."""
@@ -715,7 +715,7 @@ class EvaluateConfig:
     batch_size: int | None = None
     """Images in one forward pass; by default 2 on CPUs and 64 on a GPU."""
     precision: InferencePrecision = "auto"
-    """The network's precision. auto: bfloat16 on GPUs and on CPUs with AMX, int8 where that is faster, else float32."""
+    """The network's precision. auto is the fastest on the device: bfloat16, int8 or float32."""
     anchor_frames: int = 16
     report: ReportConfig = ReportConfig()
     decode: DecodeLimits = DecodeLimits()
@@ -810,7 +810,7 @@ class ServeConfig:
     """Also look at N x N overlapping tiles of each image, as in gwm segment. By default, it takes as many as the
     model was trained with."""
     precision: InferencePrecision = "auto"
-    """The network's precision. auto: bfloat16 on GPUs and on CPUs with AMX, int8 where that is faster, else float32."""
+    """The network's precision. auto is the fastest on the device: bfloat16, int8 or float32."""
     decode: DecodeLimits = DecodeLimits()
     max_bytes: int = 2**26
     """The largest upload, in bytes."""

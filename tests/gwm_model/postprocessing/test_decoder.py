@@ -48,7 +48,7 @@ def test_probabilities_on_different_grids_share_a_pass_of_the_network():
     mask, blurred = disc(56, 84)
     image, coarse = given(mask, blurred)
     grids, passes = [coarse, torch.from_numpy(blurred), coarse.flip(1)], []
-    with load_decoder(coarse.device).network.register_forward_hook(
+    with load_decoder(coarse.device, torch.float32).network.register_forward_hook(
         lambda *given: passes.append(len(given[2]))
     ):
         together = decoded([image] * 3, grids, DECODER, 3)
@@ -125,7 +125,7 @@ def test_a_gpu_takes_batches_of_mixed_shapes_without_waiting():
     expected = decoded(images, coarse, DECODER, 1)
     with pretended_gpu() as waits:
         there = [each.to("cuda") for each in coarse]
-        load_decoder(there[0].device)
+        load_decoder(there[0].device, torch.float32)
         waits.clear()
         found = decoded(images, there, DECODER, 64)
         assert all(each.is_cuda for each in found)

@@ -1,0 +1,280 @@
+"""The CPU time of gwm's commands beside an earlier version's, beside its peers, and for each way in.
+
+    GWM_EARLIER=CHECKOUT python infra/benchmarks/speed.py WORK [CASE ...] [--videos FOLDER]
+
+The cases are training, backbone, masks, ways, flow, ray_data and demo. Times are CPU seconds of all of a command's
+processes. Where it has many items, they are those of each further item: the difference of two runs. `masks` and `ways`
+use the models that `training` leaves in WORK.
+"""
+
+import argparse
+import os
+import shutil
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import psutil
+import requests
+from commands import RAY_DATA_PEER, photographs
+from common import DATA, EARLIER, mosaics, report, rounded
+from flow import UPDATES, WEIGHTS, beside_torchvision
+
+from gwm.common.local_ray import keep_ray_to_this_machine
+from gwm_model.config import RAFT_VARIABLE
+from gwm_model.networks.segmenter import general_segmenter, save_segmenter
+
+WAYS_IN = Path(__file__).with_name("ways_in.py")
+WITHOUT_RAY = "import sys; sys.modules['ray'] = None; from gwm.cli.main import main; sys.exit(main())"
+"""The command in one process, so that the start of Ray does not blur a difference of two runs."""
+POLL_S = 0.1
+NUM_PHOTOGRAPHS, NUM_FULL_HD = 100, 50
+SHORT_VIDEO, LONG_VIDEO = "dog-agility", "tennis"
+"""Two videos with a moving camera, of 25 and of 70 frames."""
+FURTHER_FRAMES = 70
+
+
+@dataclass(frozen=True)
+class Cost:
+    """What a command with all its processes has taken."""
+
+    cpu_s: float
+    peak_mib: float
+
+
+class Meter:
+    """Adds up the CPU seconds and the memory of a process and all its descendants, also of those that nobody awaits."""
+
+    def __init__(self, pid: int) -> None:
+        self._root = psutil.Process(pid)
+        self._seconds: dict[int, float] = {}
+        self._peak_bytes = 0
+
+    def read(self) -> Cost:
+        resident_bytes = 0
+        with suppress(psutil.Error):
+            for process in (self._root, *self._root.children(recursive=True)):
+                with suppress(psutil.Error):
+                    self._seconds[process.pid] = sum(process.cpu_times()[:2])
+                    resident_bytes += process.memory_info().rss
+        self._peak_bytes = max(self._peak_bytes, resident_bytes)
+        return Cost(sum(self._seconds.values()), self._peak_bytes / 2**20)
+
+
+def started(
+    *words: object, checkout: str | None = None, stdout: int = subprocess.DEVNULL
+) -> subprocess.Popen[bytes]:
+    """Starts a command of Python, by this gwm or that of another checkout."""
+    environment = os.environ | {RAFT_VARIABLE: str(DATA / "weights" / WEIGHTS["raft_large"])}
+    if checkout:
+        environment["PYTHONPATH"] = f"{checkout}{os.pathsep}{checkout}/pipeline"
+    command = [sys.executable, "-P", *map(str, words)]
+    return subprocess.Popen(command, env=environment, stdout=stdout, stderr=subprocess.DEVNULL)
+
+
+def cost(*words: object, checkout: str | None = None) -> Cost:
+    """Runs a command of Python that ends well."""
+    process = started(*words, checkout=checkout)
+    meter = Meter(process.pid)
+    while process.poll() is None:
+        spent = meter.read()
+        time.sleep(POLL_S)
+    if process.returncode:
+        raise subprocess.CalledProcessError(process.returncode, process.args)
+    return spent
+
+
+def beside_earlier(case: str, measured: str, earlier: float, today: float, at_most: float) -> None:
+    details = rounded(earlier=earlier, today=today)
+    report(
+        "speed", case, f"{measured}, against the earlier version", today / earlier, at_most=at_most, **details
+    )
+
+
+@dataclass(frozen=True)
+class Cases:
+    """The benchmark's cases, with the folder that they share."""
+
+    work: Path
+    videos: Path
+
+    def fresh(self, name: str) -> Path:
+        """Returns a path in WORK at which nothing lies."""
+        shutil.rmtree(self.work / name, ignore_errors=True)
+        return self.work / name
+
+    def model(self, checkout: str | None) -> Path:
+        return self.work / ("model-earlier" if checkout else "model")
+
+    def training(self) -> None:
+        """From 160 frames of video to the model with its instance head."""
+
+        def seconds(checkout: str | None) -> tuple[float, float]:
+            model = self.fresh(self.model(checkout).name)
+            flow = self.fresh(f"flow-of-{model.name}")
+            prepare = cost(
+                "-c", WITHOUT_RAY, "prepare", self.videos, flow, "max_frames=160", checkout=checkout
+            )
+            return prepare.cpu_s, cost("-c", WITHOUT_RAY, "train", flow, model, checkout=checkout).cpu_s
+
+        today, earlier = seconds(None), seconds(EARLIER)
+        beside_earlier("gwm train on 160 frames", "CPU time", earlier[1], today[1], at_most=1.25)
+        beside_earlier(
+            "from 160 frames of video to the model", "CPU time", sum(earlier), sum(today), at_most=0.7
+        )
+
+    def backbone(self) -> None:
+        """One pass at 252 x 448, as a still image takes it. The two versions run at the same time."""
+        words = WAYS_IN, "backbone", "builtin", DATA / "ECSSD/corpus", self.work
+        both = [started(*words, checkout=checkout, stdout=subprocess.PIPE) for checkout in (EARLIER, None)]
+        earlier, today = (float(process.communicate()[0]) for process in both)
+        beside_earlier("the backbone", "CPU time", earlier, today, at_most=0.6)
+
+    def segment(self, inputs: Path, *options: str, checkout: str | None = None) -> Cost:
+        words = "segment", inputs, self.fresh("masks"), f"model={self.model(checkout)}", *options
+        return cost("-c", WITHOUT_RAY, *words, checkout=checkout)
+
+    def masks(self) -> None:
+        """`gwm segment` of photographs and of frames, each version with its own default model."""
+        one, many = photographs(self.fresh("one"), 1), photographs(self.fresh("many"), 1 + NUM_PHOTOGRAPHS)
+        short, longer = self._videos()
+        first, photo, peak, frame = zip(
+            *(self._masks(one, many, short, longer, checkout) for checkout in (EARLIER, None)), strict=True
+        )
+        beside_earlier("a photograph", "CPU time", *photo, at_most=0.7)
+        beside_earlier("a frame of a moving camera", "CPU time", *frame, at_most=0.5)
+        beside_earlier("one photograph, from the start", "CPU time", *first, at_most=1.1)
+        beside_earlier(f"{NUM_PHOTOGRAPHS} photographs", "peak MiB", *peak, at_most=1.2)
+
+    def _masks(
+        self, one: Path, many: Path, short: Path, longer: Path, checkout: str | None
+    ) -> tuple[float, ...]:
+        first, all_photos, few, all_frames = (
+            self.segment(inputs, checkout=checkout) for inputs in (one, many, short, longer)
+        )
+        photo_s = (all_photos.cpu_s - first.cpu_s) / NUM_PHOTOGRAPHS
+        return first.cpu_s, photo_s, all_photos.peak_mib, (all_frames.cpu_s - few.cpu_s) / FURTHER_FRAMES
+
+    def _videos(self) -> tuple[Path, Path]:
+        """Returns a folder with the short video, and one with both."""
+        folders = {self.fresh("short"): [SHORT_VIDEO], self.fresh("longer"): [SHORT_VIDEO, LONG_VIDEO]}
+        for folder, names in folders.items():
+            folder.mkdir()
+            for name in names:
+                shutil.copy(DATA / "DAVIS2016-train/videos" / f"{name}.mp4", folder)
+        short, longer = folders
+        return short, longer
+
+    def ways(self) -> None:
+        """Python's ways and the server beside the command: from the start, and for each further item."""
+        options = "write_objects=true", "write_files=false", "report.num_samples=0"
+        ways: dict[str, Callable[[Path], Cost]] = {
+            "the command": lambda inputs: self.segment(inputs, *options),
+            "gwm.segment": partial(self._in_python, "segment"),
+            "gwm.load": partial(self._in_python, "load"),
+            "gwm.AddMasks": partial(self._in_python, "add_masks"),
+            "gwm serve": self._served,
+        }
+        one = photographs(self.fresh("one"), 1)
+        kinds = {
+            "a photograph": photographs(self.fresh("many"), NUM_PHOTOGRAPHS),
+            "an image in Full HD": mosaics(self.fresh("full-hd"), NUM_FULL_HD, (1920, 1080)),
+            "a video": self._videos()[0],
+        }
+        seconds = {"one photograph, from the start": {name: way(one).cpu_s for name, way in ways.items()}}
+        (start,) = seconds.values()
+        for kind, inputs in kinds.items():
+            names = [*ways][:2] if kind == "a video" else [*ways]  # the others take only images
+            num_further = max(1, len([*inputs.iterdir()]) - 1)
+            seconds[kind] = {name: (ways[name](inputs).cpu_s - start[name]) / num_further for name in names}
+        for kind, by_way in seconds.items():
+            command_s = by_way.pop("the command")
+            for name, way_s in by_way.items():
+                details = rounded(command_s=command_s, way_s=way_s)
+                measured = "CPU time, against the command"
+                report("speed", f"{name}, {kind}", measured, way_s / command_s, at_most=1.15, **details)
+
+    def _in_python(self, way: str, inputs: Path) -> Cost:
+        return cost(WAYS_IN, way, self.model(None), inputs, self.fresh("masks"))
+
+    def _served(self, inputs: Path) -> Cost:
+        with _server(self.model(None)) as (address, meter):
+            for path in sorted(inputs.iterdir()):
+                requests.post(f"{address}/object", path.read_bytes(), timeout=600).raise_for_status()
+            return meter.read()
+
+    def flow(self) -> None:
+        """RAFT beside torchvision's, with equal updates."""
+        for precision, at_least in (("auto", 3), ("float32", 1)):
+            ratio, details = beside_torchvision("raft_large", precision)
+            case = f"raft_large, {UPDATES} updates, precision={precision}"
+            report("speed", case, "times the speed of torchvision's", ratio, at_least=at_least, **details)
+
+    def ray_data(self) -> None:
+        """`gwm segment model=builtin` of Full HD beside the plain Ray Data script, which runs the earlier version."""
+        keep_ray_to_this_machine(None)  # for the script too
+        save_segmenter(general_segmenter(), model := self.fresh("builtin"))
+        counts = (NUM_FULL_HD // 5, 2 * NUM_FULL_HD)
+        script, ours = [], []
+        for count in counts:
+            images = mosaics(self.fresh("full-hd"), count, (1920, 1080))
+            script.append(cost(RAY_DATA_PEER, model, images, self.fresh("masks"), checkout=EARLIER).cpu_s)
+            words = "segment", images, self.fresh("masks"), "model=builtin", "write_files=false"
+            ours.append(cost("-c", WITHOUT_RAY, *words).cpu_s)
+        script_s, gwm_s = ((more - few) / (counts[1] - counts[0]) for few, more in (script, ours))
+        measured, details = "times the speed of the Ray Data script", rounded(script_s=script_s, gwm_s=gwm_s)
+        report(
+            "speed", "an image in Full HD, built-in model", measured, script_s / gwm_s, at_least=2, **details
+        )
+
+    def demo(self) -> None:
+        """The README's demo. Before 0.2, it was `gwm demo --paper`."""
+        earlier = cost("-m", "gwm", "demo", self.fresh("demo-earlier"), "--paper", checkout=EARLIER)
+        today = cost("-m", "gwm", "demo", self.fresh("demo"))
+        beside_earlier("the README's demo", "CPU time", earlier.cpu_s, today.cpu_s, at_most=0.75)
+
+
+@contextmanager
+def _server(model: Path) -> Iterator[tuple[str, Meter]]:
+    """Runs `gwm serve` on a free port; yields its address once it answers, and its meter."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
+    address = f"http://127.0.0.1:{port}"
+    with started("-m", "gwm", "serve", model, f"port={port}") as process:
+        try:
+            while process.poll() is None and not _answers(address):
+                time.sleep(POLL_S)
+            yield address, Meter(process.pid)
+        finally:
+            process.terminate()
+
+
+def _answers(address: str) -> bool:
+    with suppress(requests.ConnectionError):
+        return requests.get(address, timeout=600).ok
+    return False
+
+
+def main() -> None:
+    """Prints the rows of the cases that are named, or of all."""
+    cases = ["training", "backbone", "masks", "ways", "flow", "ray_data", "demo"]
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("work", type=Path)
+    parser.add_argument("cases", nargs="*", default=cases)
+    parser.add_argument("--videos", type=Path, default=DATA / "DAVIS2016-train/videos")
+    given = parser.parse_args()
+    if not EARLIER:
+        parser.error("GWM_EARLIER must name a checkout of the earlier version")
+    given.work.mkdir(parents=True, exist_ok=True)
+    for case in given.cases:
+        getattr(Cases(given.work.absolute(), given.videos), case)()
+
+
+if __name__ == "__main__":
+    main()
