@@ -240,6 +240,9 @@ def test_masks_are_scored_and_exported(row: Row, root: str, run: Run) -> None:
     run(f"export {output} @png format=png")
     areas = [np.count_nonzero(Image.open(file)) for file in Path(root, "png").rglob("*.png")]
     assert sorted(areas) == sorted(mask.sum() for mask in masks.values())
+    run(f"export {output} @table.parquet")
+    table = pq.read_table(Path(root, "table.parquet")).to_pydict()
+    assert Counter(zip(table["source"], table["frame_index"], strict=True)) == Counter(masks.keys())
     assert versions_of(output) == before
 
 

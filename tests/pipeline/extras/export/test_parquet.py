@@ -17,6 +17,7 @@ from gwm.extras.export import parquet
 from gwm.extras.export.model_name import model_fields
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import MaskRow
+from gwm.io import storage
 from tests.helpers.exports import exported
 from tests.helpers.written_masks import FAR, NEAR, Masks, drawn, row_of
 
@@ -70,6 +71,13 @@ def test_a_folder_gets_several_files_and_a_second_export_leaves_none_behind(
         exported("parquet", tmp_path / "table", masks=masks.url, min_quality=min_quality)
         assert len([*(tmp_path / "table").glob("*.parquet")]) == num_files
         assert pq.read_table(tmp_path / "table")["source"].to_pylist() == [f"{name}.jpg" for name in sources]
+
+
+@pytest.mark.variant
+def test_a_table_goes_into_a_bucket(masks: Dataset, s3: Any) -> None:
+    for output, file in (("all.parquet", "all.parquet"), ("all", "all/part-00000.parquet")):
+        exported("parquet", f"{s3.url}/{output}", masks=masks.url)
+        assert pq.read_metadata(pa.BufferReader(storage.read_bytes(f"{s3.url}/{file}"))).num_rows == 4
 
 
 def test_exports_name_their_model(tmp_path: Path) -> None:
