@@ -81,7 +81,7 @@ class _Recorder(TorchFunctionMode):
     """Adds an operator to its graph for each call to torch in this thread. Raises TypeError if it has none."""
 
     def __init__(self, tokens: Tensor, exact: Collection[Tensor], largest_level: int) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
+        super().__init__()
         self.graph = GraphWriter(OPSETS)
         self._names = {tokens: "tokens"}
         self._exact = set(exact)

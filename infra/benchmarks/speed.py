@@ -14,7 +14,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -27,7 +27,7 @@ from common import DATA, EARLIER, mosaics, report, rounded
 from flow import UPDATES, WEIGHTS, beside_torchvision
 
 from gwm.common.local_ray import keep_ray_to_this_machine
-from gwm_model.config import RAFT_VARIABLE
+from gwm_model.config import RAFT_VARIABLE, Precision
 from gwm_model.networks.segmenter import general_segmenter, save_segmenter
 
 WAYS_IN = Path(__file__).with_name("ways_in.py")
@@ -90,7 +90,9 @@ def cost(*words: object, checkout: str | None = None) -> Cost:
     return spent
 
 
-def beside_earlier(case: str, measured: str, earlier: float, today: float, at_most: float) -> None:
+def beside_earlier(case: str, measured: str, values: Sequence[float], at_most: float) -> None:
+    """Prints the ratio of two values, which are the earlier version's and today's."""
+    earlier, today = values
     details = rounded(earlier=earlier, today=today)
     report(
         "speed", case, f"{measured}, against the earlier version", today / earlier, at_most=at_most, **details
@@ -124,9 +126,9 @@ class Cases:
             return prepare.cpu_s, cost("-c", WITHOUT_RAY, "train", flow, model, checkout=checkout).cpu_s
 
         today, earlier = seconds(None), seconds(EARLIER)
-        beside_earlier("gwm train on 160 frames", "CPU time", earlier[1], today[1], at_most=1.25)
+        beside_earlier("gwm train on 160 frames", "CPU time", (earlier[1], today[1]), at_most=1.25)
         beside_earlier(
-            "from 160 frames of video to the model", "CPU time", sum(earlier), sum(today), at_most=0.7
+            "from 160 frames of video to the model", "CPU time", (sum(earlier), sum(today)), at_most=0.7
         )
 
     def backbone(self) -> None:
@@ -134,7 +136,7 @@ class Cases:
         words = WAYS_IN, "backbone", "builtin", DATA / "ECSSD/corpus", self.work
         both = [started(*words, checkout=checkout, stdout=subprocess.PIPE) for checkout in (EARLIER, None)]
         earlier, today = (float(process.communicate()[0]) for process in both)
-        beside_earlier("the backbone", "CPU time", earlier, today, at_most=0.6)
+        beside_earlier("the backbone", "CPU time", (earlier, today), at_most=0.6)
 
     def segment(self, inputs: Path, *options: str, checkout: str | None = None) -> Cost:
         words = "segment", inputs, self.fresh("masks"), f"model={self.model(checkout)}", *options
@@ -147,10 +149,10 @@ class Cases:
         first, photo, peak, frame = zip(
             *(self._masks(one, many, short, longer, checkout) for checkout in (EARLIER, None)), strict=True
         )
-        beside_earlier("a photograph", "CPU time", *photo, at_most=0.7)
-        beside_earlier("a frame of a moving camera", "CPU time", *frame, at_most=0.5)
-        beside_earlier("one photograph, from the start", "CPU time", *first, at_most=1.1)
-        beside_earlier(f"{NUM_PHOTOGRAPHS} photographs", "peak MiB", *peak, at_most=1.2)
+        beside_earlier("a photograph", "CPU time", photo, at_most=0.7)
+        beside_earlier("a frame of a moving camera", "CPU time", frame, at_most=0.5)
+        beside_earlier("one photograph, from the start", "CPU time", first, at_most=1.1)
+        beside_earlier(f"{NUM_PHOTOGRAPHS} photographs", "peak MiB", peak, at_most=1.2)
 
     def _masks(
         self, one: Path, many: Path, short: Path, longer: Path, checkout: str | None
@@ -211,7 +213,8 @@ class Cases:
 
     def flow(self) -> None:
         """RAFT beside torchvision's, with equal updates."""
-        for precision, at_least in (("auto", 3), ("float32", 1)):
+        targets: dict[Precision, float] = {"auto": 3, "float32": 1}
+        for precision, at_least in targets.items():
             ratio, details = beside_torchvision("raft_large", precision)
             case = f"raft_large, {UPDATES} updates, precision={precision}"
             report("speed", case, "times the speed of torchvision's", ratio, at_least=at_least, **details)
@@ -237,7 +240,7 @@ class Cases:
         """The README's demo. Before 0.2, it was `gwm demo --paper`."""
         earlier = cost("-m", "gwm", "demo", self.fresh("demo-earlier"), "--paper", checkout=EARLIER)
         today = cost("-m", "gwm", "demo", self.fresh("demo"))
-        beside_earlier("the README's demo", "CPU time", earlier.cpu_s, today.cpu_s, at_most=0.75)
+        beside_earlier("the README's demo", "CPU time", (earlier.cpu_s, today.cpu_s), at_most=0.75)
 
 
 @contextmanager
