@@ -37,6 +37,7 @@ class SimulatedJob:
 
     def __init__(self, pool: Pool, num_tasks: int, num_to_decode: int) -> None:
         self.num_tasks, self.num_to_decode = num_tasks, num_to_decode
+        self.num_inputs_received = 1
         self.each = ExecutionResources(cpu=pool.num_cpus, gpu=pool.num_gpus)
         self.num_running, self.num_unplaced = 0, pool.options()["compute"].initial_size
         self.ready_at_s: list[float] = []
@@ -123,7 +124,7 @@ class SimulatedCluster:
         pool_resizing.keep_to_share(context, pool)
         decode = Mock(get_autoscaling_actor_pools=list, min_scheduling_resources=lambda: DECODER)
         network = Mock(get_autoscaling_actor_pools=lambda: [job], min_scheduling_resources=lambda: job.each)
-        network._inputs_complete = False
+        network._inputs_complete, network.metrics = False, job
         return SimpleNamespace(
             job=job,
             _data_context=context,

@@ -20,7 +20,7 @@ DASHBOARDS_PORT, NO_SERVICE = "dashboard_agent_listen_port", -1
 
 @contextmanager
 def without_waiting_for_agents() -> Iterator[None]:
-    """Gives the node that ray.init starts within this context its agents' ports."""
+    """Gives each node that this process starts within this context its agents' ports."""
     if not ray_hooks.OF_START.are_there():
         yield
         return

@@ -255,7 +255,7 @@ class JobProgress(Progress):
             return
         with_results = self._totals.num_inputs, self._totals.input_units
         num_seen, num_units = max(with_results, (len(self._plans), sum(self._plans)))
-        if num_seen or not self._num_inputs:
+        if num_seen:
             self._total = max(done, units_in_all(num_units, num_seen, self._num_inputs))
 
     def counted(self, totals: UnitTotals, inputs: Iterable[Input | Outcome]) -> Iterator[Input | Outcome]:
@@ -264,17 +264,23 @@ class JobProgress(Progress):
         `totals` counts their finished units. If the stages run again, the number from the first listing is kept.
         """
         self._totals = totals
-        num_inputs, kinds, num_photographs, folder = 0, Counter[str](), 0, ""
+        num_inputs = num_finished = num_photographs = 0
+        kinds, folder = Counter[str](), ""
         for each in inputs:
             if isinstance(each, Input):
                 kinds[each.sources[0].kind] += each.num_chunks
                 num_photographs += len(each.sources)
                 folder = each.name if each.sources[0].kind == "frames" else folder
-            num_inputs += 1 if isinstance(each, Input) else each.num_inputs
+                num_inputs += 1
+            else:
+                num_inputs += each.num_inputs
+                num_finished += each.input_units
             yield each
         if self._num_inputs is None:
             self._photographs_each = num_photographs / kinds["image"] if {*kinds} == {"image"} else 0.0
             self._num_inputs = num_inputs
+            if {*kinds} <= {"image"}:  # so no worker is needed to count their units
+                self._total = num_finished + kinds["image"]
             self._estimate_total(self._done)
             if folder and not self.frames_were_asked:
                 count = "a folder" if kinds["frames"] == 1 else f"{kinds['frames']:,} folders"

@@ -73,6 +73,7 @@ OF_POOLS = Hooks(
         "_cluster_autoscaler.try_trigger_scaling",
         "_data_context",
         "_resource_manager._output_operator._inputs_complete",
+        "_resource_manager._output_operator.metrics.num_inputs_received",
         "_topology",
     ),
 )

@@ -129,6 +129,14 @@ def test_workers_that_take_minutes_to_start_are_not_taken_for_another_program(
     assert job.num_running == 8
 
 
+def test_a_pool_is_kept_until_its_first_task_comes(cluster: SimulatedCluster) -> None:
+    cluster.add("gpu", 2, limit=8)
+    job = cluster.start(ON_GPUS)
+    job.num_inputs_received = 0
+    cluster.run(300)
+    assert (cluster.machines(), job.num_running) == ({"gpu": 2}, 8)
+
+
 def test_tasks_are_shared_as_soon_as_the_first_of_a_large_pools_machines_has_joined(
     cluster: SimulatedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -84,6 +84,13 @@ def test_the_total_is_known_from_the_first_plans_before_any_result(output: str) 
         assert (line["done"], line["total"]) == (0, 15)
 
 
+def test_the_total_of_still_images_is_known_from_their_listing(output: str) -> None:
+    images = Input(sources=[Source(url="a", name="a", kind="image")] * 6, num_chunks=3)
+    with JobProgress("prepare", output, unit="chunks") as progress:
+        list(progress.counted(UnitTotals(), [outcome("skipped", input_units=4), images]))
+        assert renewed_status(output)["total"] == 7
+
+
 def test_a_job_whose_state_stays_the_same_is_silent(output: str, monkeypatch: pytest.MonkeyPatch) -> None:
     with marked_for_job("prepare", output):
         pass

@@ -16,6 +16,7 @@ import ray
 from ray.cluster_utils import Cluster
 
 from gwm.cli.main import main
+from gwm.engine.agent_ports import without_waiting_for_agents
 from gwm.extras.demo.scenes import write_video
 from gwm.flow import job as flow_job
 from gwm.flow.estimate_flow import EstimateFlow
@@ -81,8 +82,9 @@ def places(notes: Path) -> list[str]:
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:
     head = {"num_cpus": 0, "include_dashboard": False, **MEMORY}
-    made = Cluster(initialize_head=True, connect=False, head_node_args=head)
-    yield made
+    with without_waiting_for_agents():  # or no node would start on a busy machine
+        made = Cluster(initialize_head=True, connect=False, head_node_args=head)
+        yield made
     made.shutdown()
 
 

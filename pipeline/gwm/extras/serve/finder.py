@@ -8,6 +8,7 @@ found.boxes, found.confidences, found.masks
 
 import os
 import re
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from io import BytesIO
@@ -216,7 +217,7 @@ def _may_use_gpus() -> bool:
 
     A Ray worker that has reserved none may not, although Ray shows it the GPUs of other workers.
     """
-    return not local_ray.is_worker() or "GPU" in local_ray.reserved()
+    return not local_ray.is_worker() or bool(sys.modules["ray"].get_gpu_ids())
 
 
 def _open_model(model: str | Path | None, revision: str | None) -> Model:
