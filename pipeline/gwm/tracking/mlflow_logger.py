@@ -374,7 +374,7 @@ def artifact_location(uri: str, output: str) -> str | None:
 def _upload_report(output: str, folder: str, run: MlflowRun) -> None:
     """Stores the report in a folder of an output as an artifact, unless it is missing or a user has written it."""
     url = storage.join(output, folder).rstrip("/")
-    if (page := storage.read_if_present(storage.join(url, REPORT))) and ownership.owns(url, REPORT):
+    if ownership.owns(url, REPORT) and (page := storage.read_if_present(storage.join(url, REPORT))):
         run.client.log_text(run.run_id, page.decode(), posixpath.join(folder, REPORT))
 
 
