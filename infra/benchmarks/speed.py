@@ -33,7 +33,8 @@ from gwm_model.networks.segmenter import general_segmenter, save_segmenter
 WAYS_IN = Path(__file__).with_name("ways_in.py")
 WITHOUT_RAY = "import sys; sys.modules['ray'] = None; from gwm.cli.main import main; sys.exit(main())"
 """The command in one process, so that the start of Ray does not blur a difference of two runs."""
-POLL_S = 0.1
+POLL_S, LISTING_S = 0.1, 1.0
+"""How often a command's processes are read, and how often they are listed, which takes far longer."""
 NUM_PHOTOGRAPHS, NUM_FULL_HD = 100, 50
 SHORT_VIDEO, LONG_VIDEO = "dog-agility", "tennis"
 """Two videos with a moving camera, of 25 and of 70 frames."""
@@ -55,14 +56,19 @@ class Meter:
         self._root = psutil.Process(pid)
         self._seconds: dict[int, float] = {}
         self._peak_bytes = 0
+        self._descendants: list[psutil.Process] = []
+        self._listed_at = 0.0
 
     def read(self) -> Cost:
         resident_bytes = 0
-        with suppress(psutil.Error):
-            for process in (self._root, *self._root.children(recursive=True)):
-                with suppress(psutil.Error):
-                    self._seconds[process.pid] = sum(process.cpu_times()[:2])
-                    resident_bytes += process.memory_info().rss
+        if time.monotonic() > self._listed_at + LISTING_S:
+            self._listed_at = time.monotonic()
+            with suppress(psutil.Error):
+                self._descendants = self._root.children(recursive=True)
+        for process in (self._root, *self._descendants):
+            with suppress(psutil.Error):
+                self._seconds[process.pid] = sum(process.cpu_times()[:2])
+                resident_bytes += process.memory_info().rss
         self._peak_bytes = max(self._peak_bytes, resident_bytes)
         return Cost(sum(self._seconds.values()), self._peak_bytes / 2**20)
 
