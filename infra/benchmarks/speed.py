@@ -138,11 +138,15 @@ class Cases:
         )
 
     def backbone(self) -> None:
-        """One pass at 252 x 448, as a still image takes it. The two versions run at the same time."""
-        words = WAYS_IN, "backbone", "builtin", DATA / "ECSSD/corpus", self.work
-        both = [started(*words, checkout=checkout, stdout=subprocess.PIPE) for checkout in (EARLIER, None)]
-        earlier, today = (float(process.communicate()[0]) for process in both)
-        beside_earlier("the backbone", "CPU time", (earlier, today), at_most=0.6)
+        """One pass at 252 x 448. The two versions run at the same time.
+
+        Before 0.2, its precision depended on the refinement, which is the decoder for stills and the filter for frames.
+        """
+        for kind, method in (("still images", "decoder"), ("frames", "guided_filter")):
+            words = WAYS_IN, "backbone", "builtin", DATA / "ECSSD/corpus", method
+            both = [started(*words, checkout=each, stdout=subprocess.PIPE) for each in (EARLIER, None)]
+            seconds = [float(process.communicate()[0]) for process in both]
+            beside_earlier(f"the backbone, as for {kind}", "CPU time", seconds, at_most=0.6)
 
     def segment(self, inputs: Path, *options: str, checkout: str | None = None) -> Cost:
         words = "segment", inputs, self.fresh("masks"), f"model={self.model(checkout)}", *options

@@ -1,6 +1,7 @@
 """Segments a folder in one of gwm's ways, for `speed.py`: python ways_in.py WAY MODEL INPUTS OUTPUT.
 
-Every way finds masks and objects, and keeps them as RLE. `backbone` prints the CPU seconds of one pass instead.
+Every way finds masks and objects, and keeps them as RLE. `backbone` prints the CPU seconds of one pass instead, and
+takes a value of `refine.method` for OUTPUT.
 """
 
 import statistics
@@ -34,7 +35,7 @@ def add_masks(model: str, inputs: Path, _: str) -> None:
         stage(files.slice(first, 64))
 
 
-def backbone(model: str, inputs: Path, _: str) -> None:
+def backbone(model: str, inputs: Path, refine_method: str) -> None:
     import cv2
 
     from gwm.common.torch_setup import keep_memory
@@ -49,7 +50,7 @@ def backbone(model: str, inputs: Path, _: str) -> None:
         seconds.append(time.process_time() - began)
         return maps
 
-    find = gwm.load(model, refine={"method": "none"})
+    find = gwm.load(model, refine={"method": refine_method, "crop_refinement": False})
     with mock.patch.object(Backbone, "forward", timed):
         for path in sorted(inputs.iterdir())[:30]:
             find(cv2.resize(cv2.imread(str(path), cv2.IMREAD_COLOR_RGB), (448, 252)))
