@@ -38,6 +38,8 @@ class SimulatedJob:
     def __init__(self, pool: Pool, num_tasks: int, num_to_decode: int) -> None:
         self.num_tasks, self.num_to_decode = num_tasks, num_to_decode
         self.num_inputs_received = 1
+        self.is_held_back = False
+        """Whether a later stage keeps the pool from starting its tasks."""
         self.each = ExecutionResources(cpu=pool.num_cpus, gpu=pool.num_gpus)
         self.num_running, self.num_unplaced = 0, pool.options()["compute"].initial_size
         self.ready_at_s: list[float] = []
@@ -53,7 +55,7 @@ class SimulatedJob:
         return self.num_running + self.num_pending_actors()
 
     def num_tasks_in_flight(self) -> int:
-        return min(self.num_tasks, self.num_running)
+        return 0 if self.is_held_back else min(self.num_tasks, self.num_running)
 
     def num_idle_actors(self) -> int:
         return self.num_running - self.num_tasks_in_flight()

@@ -104,10 +104,11 @@ class _Resizer(BackpressurePolicy):
 
     def _follow_work(self) -> None:
         """Claims what the running and the queued tasks need, and sizes the pool for them within the share."""
-        num_tasks = self._workers.num_tasks_in_flight() + self._queued(self._network)
-        if (
-            num_tasks or self._network.metrics.num_inputs_received
-        ):  # until then, the job is starting and not idle
+        num_tasks = self._workers.num_tasks_in_flight()
+        if not self._workers.num_idle_actors():  # otherwise the queue waits for a later stage
+            num_tasks += self._queued(self._network)
+        # Until its first task, a pool is starting and not idle.
+        if num_tasks or self._network.metrics.num_inputs_received:
             self._wanted_workers.append(num_tasks)
         queued_cpus = sum(self._queued(op) * op.min_scheduling_resources().cpu for op in self._states)
         self._wanted_cpus.append(self._manager.get_global_usage().cpu + queued_cpus)

@@ -52,6 +52,14 @@ def test_a_busy_job_reaches_any_limit_and_asks_for_nothing_once_it_is_idle(
     assert (cluster.groups, job.num_running) == ([], 1)
 
 
+def test_a_queue_that_waits_for_a_later_stage_keeps_no_worker(cluster: SimulatedCluster) -> None:
+    cluster.add("gpu", 2, limit=8)
+    job = cluster.start(ON_GPUS, num_tasks=MANY)
+    job.is_held_back = True
+    cluster.run(200)
+    assert (cluster.machines(), job.num_running) == ({"gpu": 2}, 1)
+
+
 def test_a_job_grows_only_as_far_as_its_tasks_need(cluster: SimulatedCluster) -> None:
     cluster.add("gpu", 1, limit=12)
     job = cluster.start(ON_GPUS, num_tasks=11)
