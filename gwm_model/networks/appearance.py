@@ -8,6 +8,8 @@ from jaxtyping import Float
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from gwm_model.networks.initial_values import initial_values
+
 LEAST_COSINE = 0.3
 """Patches whose features have a smaller cosine count as unrelated, as in TokenCut (CVPR 2022)."""
 REGULARISATION = 0.05
@@ -28,7 +30,7 @@ class Appearance(nn.Module):
     def __init__(self, channels: int):
         super().__init__()
         self.mean = nn.Buffer(torch.zeros(channels))
-        self.matrix = nn.Buffer(torch.eye(channels))
+        self.matrix = nn.Buffer(initial_values(nn.init.eye_, channels, channels))
 
     @classmethod
     def of(cls, features: Float[Tensor, "B C h w"]) -> Self:

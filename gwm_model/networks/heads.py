@@ -19,6 +19,8 @@ from jaxtyping import Float
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from gwm_model.networks.initial_values import initial_values
+
 NORM_GROUPS = 8
 NUM_HEADS = 8
 """Attention heads of the query decoder."""
@@ -115,7 +117,7 @@ class QueryDecoder(nn.Module):
     def __init__(self, channels: int, hidden: int, num_masks: int, num_layers: int):
         super().__init__()
         self.project = nn.Conv2d(channels, hidden, 1) if num_layers else None
-        self.queries = nn.Parameter(torch.randn(num_masks, hidden))
+        self.queries = nn.Parameter(initial_values(nn.init.normal_, num_masks, hidden))
         self.layers = nn.ModuleList(QueryLayer(hidden) for _ in range(num_layers))
         self.norm = nn.LayerNorm(hidden)
         self.mask_embedding = nn.Sequential(

@@ -9,6 +9,7 @@ from torch.nn import functional as F
 
 from gwm_model.config import HeadSizes
 from gwm_model.networks.heads import QueryDecoder, joined
+from gwm_model.networks.initial_values import initial_values
 from gwm_model.recipe import SMALLEST
 
 WHITENING_POWER = 0.25
@@ -43,7 +44,7 @@ class FeatureReduction(nn.Module):
         if num_components >= num_inputs:
             raise ValueError(f"reduced_channels must be fewer than the backbone's {num_inputs} channels.")
         self.mean = nn.Buffer(torch.zeros(num_inputs))
-        self.axes = nn.Buffer(torch.eye(num_inputs, num_components))
+        self.axes = nn.Buffer(initial_values(nn.init.eye_, num_inputs, num_components))
 
     @property
     def is_new(self) -> bool:

@@ -1,4 +1,6 @@
 import json
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -369,3 +371,19 @@ def test_a_backbone_for_images_of_one_size_is_refused() -> None:
     swin = BackboneConfig(name="swin_tiny_patch4_window7_224", blocks=(1, 2), weights="none")
     with pytest.raises(ValueError, match="takes images of one size only"):
         load_backbone(swin)
+
+
+@pytest.mark.variant
+def test_loading_and_running_the_default_model_imports_no_compiler(
+    dinov2_weights: str, tmp_path: Path
+) -> None:
+    """That would double the time of one photograph."""
+    config = SegmenterConfig(height_px=56, width_px=84, backbone=BackboneConfig(weights=dinov2_weights))
+    save_segmenter(build_segmenter(config), tmp_path)
+    program = """
+import sys, torch
+from gwm_model import load_object_finder
+load_object_finder(sys.argv[1]).find(torch.zeros(3, 56, 84, dtype=torch.uint8))
+print({"torch._dynamo", "sympy"} & {*sys.modules})
+"""
+    assert subprocess.check_output([sys.executable, "-c", program, tmp_path], text=True) == "set()\n"
