@@ -53,6 +53,8 @@ def in_int8(
         if name not in graphs or graphs[name][0] != version:
             graphs[name] = version, _recorded(blocks, tokens.shape[2], [*exact.parameters()], largest_level())
         _, graph = graphs[name]
+    if len(tokens) == 1:
+        return graph(tokens)
     by_image = [graph(image) for image in torch.split(tokens, 1)]
     return [torch.cat(outputs) for outputs in zip(*by_image, strict=True)]
 

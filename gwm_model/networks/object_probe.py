@@ -110,7 +110,8 @@ def _similarity(
     patches: Float[Tensor, "B N C"], prototypes: Float[Tensor, "P K C"]
 ) -> Float[Tensor, "B P N"]:
     """Returns the cosine similarity of each L2-normalised patch feature to its nearest k-means centre."""
-    return (patches[:, None] @ prototypes.mT).amax(3).float()
+    cosines = F.linear(patches, prototypes.flatten(0, 1))
+    return torch.unflatten(cosines, 2, prototypes.shape[:2]).amax(3).mT.float()
 
 
 def score_of(similarity: Float[Tensor, "B P N"]) -> Float[Tensor, "B P"]:

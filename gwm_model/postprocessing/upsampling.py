@@ -86,7 +86,7 @@ def local_models(
     mean_mask = _window_mean(masks, radius)
     variance = _window_mean(_outer_products(guide, guide), radius) - _outer_products(mean_guide, mean_guide)
     covariance = _window_mean(_outer_products(masks, guide), radius) - _outer_products(mean_mask, mean_guide)
-    slope = torch.einsum("bijhw,bkjhw->bkihw", _inverse(variance, config.epsilon), covariance)
+    slope = (_inverse(variance, config.epsilon)[:, None] * covariance[:, :, None]).sum(3)
     offset = mean_mask - (slope * mean_guide[:, None]).sum(2)
     return _window_mean(torch.cat([slope, offset[:, :, None]], dim=2), radius)
 

@@ -13,12 +13,15 @@ import shutil
 import socket
 import subprocess
 import sys
+import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 import psutil
 import requests
@@ -29,6 +32,8 @@ from flow import UPDATES, WEIGHTS, beside_torchvision
 from gwm.common.local_ray import keep_ray_to_this_machine
 from gwm_model.config import RAFT_VARIABLE, Precision
 from gwm_model.networks.segmenter import general_segmenter, save_segmenter
+
+T = TypeVar("T")
 
 WAYS_IN = Path(__file__).with_name("ways_in.py")
 WITHOUT_RAY = "import sys; sys.modules['ray'] = None; from gwm.cli.main import main; sys.exit(main())"
@@ -96,6 +101,17 @@ def cost(*words: object, checkout: str | None = None) -> Cost:
     return spent
 
 
+def at_once(runs: Iterable[Callable[[], T]]) -> list[T]:
+    """Runs commands at the same time, since a CPU second is worth less when a machine's other cores are busy."""
+    with ThreadPoolExecutor() as threads:
+        return [*threads.map(lambda run: run(), runs)]
+
+
+def further_seconds(few: Sequence[Cost], more: Sequence[Cost], num_further: int) -> list[float]:
+    """Returns the CPU seconds of each further item, for each pair of a short and a long run."""
+    return [(long.cpu_s - short.cpu_s) / num_further for short, long in zip(few, more, strict=False)]
+
+
 def beside_earlier(case: str, measured: str, values: Sequence[float], at_most: float) -> None:
     """Prints the ratio of two values, which are the earlier version's and today's."""
     earlier, today = values
@@ -117,6 +133,10 @@ class Cases:
         shutil.rmtree(self.work / name, ignore_errors=True)
         return self.work / name
 
+    def output(self) -> str:
+        """Returns a new, empty folder for a command's masks."""
+        return tempfile.mkdtemp(dir=self.work, prefix="masks-")
+
     def model(self, checkout: str | None) -> Path:
         return self.work / ("model-earlier" if checkout else "model")
 
@@ -131,14 +151,14 @@ class Cases:
             )
             return prepare.cpu_s, cost("-c", WITHOUT_RAY, "train", flow, model, checkout=checkout).cpu_s
 
-        today, earlier = seconds(None), seconds(EARLIER)
+        earlier, today = at_once(partial(seconds, checkout) for checkout in (EARLIER, None))
         beside_earlier("gwm train on 160 frames", "CPU time", (earlier[1], today[1]), at_most=1.25)
         beside_earlier(
             "from 160 frames of video to the model", "CPU time", (sum(earlier), sum(today)), at_most=0.7
         )
 
     def backbone(self) -> None:
-        """One pass at 252 x 448. The two versions run at the same time.
+        """One pass at 252 x 448.
 
         Before 0.2, its precision depended on the refinement, which is the decoder for stills and the filter for frames.
         """
@@ -149,29 +169,25 @@ class Cases:
             beside_earlier(f"the backbone, as for {kind}", "CPU time", seconds, at_most=0.6)
 
     def segment(self, inputs: Path, *options: str, checkout: str | None = None) -> Cost:
-        words = "segment", inputs, self.fresh("masks"), f"model={self.model(checkout)}", *options
+        words = "segment", inputs, self.output(), f"model={self.model(checkout)}", *options
         return cost("-c", WITHOUT_RAY, *words, checkout=checkout)
 
     def masks(self) -> None:
         """`gwm segment` of photographs and of frames, each version with its own default model."""
         one, many = photographs(self.fresh("one"), 1), photographs(self.fresh("many"), 1 + NUM_PHOTOGRAPHS)
-        short, longer = self._videos()
-        first, photo, peak, frame = zip(
-            *(self._masks(one, many, short, longer, checkout) for checkout in (EARLIER, None)), strict=True
-        )
-        beside_earlier("a photograph", "CPU time", photo, at_most=0.7)
-        beside_earlier("a frame of a moving camera", "CPU time", frame, at_most=0.5)
-        beside_earlier("one photograph, from the start", "CPU time", first, at_most=1.1)
-        beside_earlier(f"{NUM_PHOTOGRAPHS} photographs", "peak MiB", peak, at_most=1.2)
-
-    def _masks(
-        self, one: Path, many: Path, short: Path, longer: Path, checkout: str | None
-    ) -> tuple[float, ...]:
         first, all_photos, few, all_frames = (
-            self.segment(inputs, checkout=checkout) for inputs in (one, many, short, longer)
+            at_once(partial(self.segment, inputs, checkout=checkout) for checkout in (EARLIER, None))
+            for inputs in (one, many, *self._videos())
         )
-        photo_s = (all_photos.cpu_s - first.cpu_s) / NUM_PHOTOGRAPHS
-        return first.cpu_s, photo_s, all_photos.peak_mib, (all_frames.cpu_s - few.cpu_s) / FURTHER_FRAMES
+        photo_s = further_seconds(first, all_photos, NUM_PHOTOGRAPHS)
+        beside_earlier("a photograph", "CPU time", photo_s, at_most=0.7)
+        frame_s = further_seconds(few, all_frames, FURTHER_FRAMES)
+        beside_earlier("a frame of a moving camera", "CPU time", frame_s, at_most=0.5)
+        beside_earlier(
+            "one photograph, from the start", "CPU time", [each.cpu_s for each in first], at_most=1.1
+        )
+        peaks = [each.peak_mib for each in all_photos]
+        beside_earlier(f"{NUM_PHOTOGRAPHS} photographs", "peak MiB", peaks, at_most=1.2)
 
     def _videos(self) -> tuple[Path, Path]:
         """Returns a folder with the short video, and one with both."""
@@ -199,21 +215,20 @@ class Cases:
             "an image in Full HD": mosaics(self.fresh("full-hd"), NUM_FULL_HD, (1920, 1080)),
             "a video": self._videos()[0],
         }
-        seconds = {"one photograph, from the start": {name: way(one).cpu_s for name, way in ways.items()}}
-        (start,) = seconds.values()
+        starts = at_once(partial(way, one) for way in ways.values())
+        seconds = {"one photograph, from the start": [each.cpu_s for each in starts]}
         for kind, inputs in kinds.items():
-            names = [*ways][:2] if kind == "a video" else [*ways]  # the others take only images
-            num_further = max(1, len([*inputs.iterdir()]) - 1)
-            seconds[kind] = {name: (ways[name](inputs).cpu_s - start[name]) / num_further for name in names}
-        for kind, by_way in seconds.items():
-            command_s = by_way.pop("the command")
-            for name, way_s in by_way.items():
+            able = [*ways.values()][: 2 if kind == "a video" else None]  # the others take only images
+            costs = at_once(partial(way, inputs) for way in able)
+            seconds[kind] = further_seconds(starts, costs, max(1, len([*inputs.iterdir()]) - 1))
+        for kind, (command_s, *of_others) in seconds.items():
+            for name, way_s in zip([*ways][1:], of_others, strict=False):
                 details = rounded(command_s=command_s, way_s=way_s)
                 measured = "CPU time, against the command"
                 report("speed", f"{name}, {kind}", measured, way_s / command_s, at_most=1.15, **details)
 
     def _in_python(self, way: str, inputs: Path) -> Cost:
-        return cost(WAYS_IN, way, self.model(None), inputs, self.fresh("masks"))
+        return cost(WAYS_IN, way, self.model(None), inputs, self.output())
 
     def _served(self, inputs: Path) -> Cost:
         with _server(self.model(None)) as (address, meter):
@@ -233,14 +248,14 @@ class Cases:
         """`gwm segment model=builtin` of Full HD beside the plain Ray Data script, which runs the earlier version."""
         keep_ray_to_this_machine(None)  # for the script too
         save_segmenter(general_segmenter(), model := self.fresh("builtin"))
-        counts = (NUM_FULL_HD // 5, 2 * NUM_FULL_HD)
-        script, ours = [], []
-        for count in counts:
+
+        def costs(count: int) -> list[Cost]:
             images = mosaics(self.fresh("full-hd"), count, (1920, 1080))
-            script.append(cost(RAY_DATA_PEER, model, images, self.fresh("masks"), checkout=EARLIER).cpu_s)
-            words = "segment", images, self.fresh("masks"), "model=builtin", "write_files=false"
-            ours.append(cost("-c", WITHOUT_RAY, *words).cpu_s)
-        script_s, gwm_s = ((more - few) / (counts[1] - counts[0]) for few, more in (script, ours))
+            script = partial(cost, RAY_DATA_PEER, model, images, self.output(), checkout=EARLIER)
+            words = "segment", images, self.output(), "model=builtin", "write_files=false"
+            return at_once([script, partial(cost, "-c", WITHOUT_RAY, *words)])
+
+        script_s, gwm_s = further_seconds(costs(10), costs(10 + NUM_PHOTOGRAPHS), NUM_PHOTOGRAPHS)
         measured, details = "times the speed of the Ray Data script", rounded(script_s=script_s, gwm_s=gwm_s)
         report(
             "speed", "an image in Full HD, built-in model", measured, script_s / gwm_s, at_least=2, **details
@@ -248,8 +263,9 @@ class Cases:
 
     def demo(self) -> None:
         """The README's demo. Before 0.2, it was `gwm demo --paper`."""
-        earlier = cost("-m", "gwm", "demo", self.fresh("demo-earlier"), "--paper", checkout=EARLIER)
-        today = cost("-m", "gwm", "demo", self.fresh("demo"))
+        command = partial(cost, "-m", "gwm", "demo")
+        earlier = command("--paper", "--output", self.fresh("demo-earlier"), checkout=EARLIER)
+        today = command("--output", self.fresh("demo"))
         beside_earlier("the README's demo", "CPU time", (earlier.cpu_s, today.cpu_s), at_most=0.75)
 
 
