@@ -41,6 +41,7 @@ SLOW_GROUPS = {
         "pipeline/commands/test_train.py",
         "pipeline/common/",
         "pipeline/end_to_end/test_object_chain.py",
+        "pipeline/end_to_end/test_commercial_configs.py",
         "pipeline/end_to_end/test_paper_on_cpu.py",
         "pipeline/training/",
     ),
