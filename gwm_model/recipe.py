@@ -1,6 +1,8 @@
 """How the size and the optimiser of a head on principal components follow the amount of video.
 
 With few videos, a large head learns the flow's mistakes. With many, a small one may not hold all their objects.
+The rule was chosen for a head from scratch, on unseen videos of DAVIS's training set. That head gained nothing from
+more than about 200 videos, from videos unlike the scored ones, from DINOv2 with registers, or from its base size.
 """
 
 import math

@@ -2,7 +2,7 @@
 # This config is also the row "quadratic, K = 4" of Table 2 (oracle 81.5). The others of its rows differ by two options, as
 # in objective.motion=affine segmenter.num_masks=2; infra/benchmarks/paper/published.yaml has their figures.
 #   gwm train flow model --config conf/paper/train.yaml
-# What still differs: gwm_model/paper.md. Cost: ViT-B/8 at stride 4 takes about 0.4 TFLOP a frame, once; a frame's
+# What still differs: gwm_model/README.md. Cost: ViT-B/8 at stride 4 takes about 0.4 TFLOP a frame, once; a frame's
 # features and flow take 17 MB of the cache (cache.max_bytes).
 segmenter:
   architecture: maskformer

@@ -1,4 +1,12 @@
-"""The detector finds separate objects, each with a mask, a box and a confidence. See README.md beside this file.
+"""The detector finds separate objects, each with a mask, a box and a confidence.
+
+Callers see only `interface` and `objects`. `network`, `loss` and `decoding` lead from features to objects, `tiles` and
+`scale` run the instance head at the objects' size, and `labels`, `training` and `calibration` train it. `compact` has
+the compact detector, and `motion` corrects its labels.
+
+Train on new samples rather than longer on the same ones, or a head fits the errors of its pseudo-labels. A compact
+detector gains nothing reliable from more pseudo-labels, a lower learning rate in the backbone, frozen batch
+normalisation or a wider pyramid.
 
 The instance head and the compact detector share their labelled images, the drawing of example boxes, mirroring, the
 mapping of tones, the IoU of distances, the metrics and the scale of confidences. The rest differs for these reasons:

@@ -5,7 +5,7 @@
 # torch's wheels bring CUDA along, so both start from the same small image; a GPU machine needs NVIDIA's container runtime,
 # and a driver for CUDA 13 (580 or newer).
 # Both hold the pretrained weights (DINOv2, SAM 2, MobileNetV3 and RAFT), so a cluster needs no access to the Hugging Face hub. To leave
-# them out, for example because of their licences (infra/guides/weights.md), add --build-arg WEIGHTS=false.
+# them out, for example because of their licences (infra/guides/installing.md), add --build-arg WEIGHTS=false.
 
 ARG PYTHON=3.11.14-slim-bookworm
 

@@ -9,12 +9,14 @@ from tests.helpers.paths import PROJECT
 
 PAGES = (
     PROJECT / "README.md",
+    PROJECT / "conf/README.md",
     PROJECT / "pipeline/README.md",
     *sorted((PROJECT / "infra" / "guides").glob("*.md")),
 )
 EXAMPLES = PROJECT / "infra" / "examples"
 BLOCK = re.compile(r"^```([^\n`]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 NEED = re.compile(r"^<!-- needs (.+) -->\n(?=```\w)", re.MULTILINE)
+SECTION = re.compile(r"^## (.+)$", re.MULTILINE)
 RUNS = ("bash", "python", "sql")
 
 
@@ -23,6 +25,8 @@ class Block:
     """One fenced block of a page."""
 
     page: str
+    section: str
+    """The heading of the second level above it, or empty before the first."""
     language: str
     text: str
     """Padded with the lines above it, so that an error names the page's line."""
@@ -40,8 +44,10 @@ def blocks(page: Path) -> Iterator[Block]:
     text = page.read_text()
     needs = {found.end(): found[1] for found in NEED.finditer(text)}
     for found in BLOCK.finditer(text):
+        headings = SECTION.findall(text[: found.start()])
         yield Block(
             page=page.name,
+            section=headings[-1] if headings else "",
             language=found[1].strip(),
             text="\n" * text[: found.start(2)].count("\n") + found[2],
             need=needs.get(found.start()),

@@ -125,7 +125,7 @@ def test_no_aws_worker_has_the_role_of_the_head() -> None:
 
 
 def test_the_guide_to_a_first_cluster_draws_secrets_that_only_their_owner_reads(tmp_path: Path) -> None:
-    guide = blocks(PROJECT / "infra/guides/first-cluster.md")
+    guide = blocks(PROJECT / "infra/guides/cluster.md")
     writing, reading = (block.text for block in guide if "gwm.env" in block.text)
     script = f"{writing}{reading}printenv RAY_AUTH_TOKEN AWS_SECRET_ACCESS_KEY\n" * 2
     drawn = subprocess.check_output(["bash", "-ec", script], env=os.environ | {"HOME": str(tmp_path)}).split()

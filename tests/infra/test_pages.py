@@ -2,7 +2,10 @@
 
 import json
 import re
+from collections.abc import Iterator
+from dataclasses import is_dataclass
 from pathlib import Path
+from typing import get_type_hints
 
 import pytest
 
@@ -73,17 +76,23 @@ def takes(command: str, *words: str) -> bool:
     return True
 
 
-def test_commands_take_the_values_that_the_page_on_values_shows() -> None:
-    page = (PROJECT / "conf" / "README.md").read_text()
-    tables = re.findall(r"^\| `gwm (\w+)` \| \|\n\|---\|---\|\n((?:\|.*\n)+)", page, re.MULTILINE)
-    assert {command for command, _ in tables} == CONFIGS.keys() - {"export"}
-    for command, rows in tables:
-        for row in rows.splitlines():
-            for word in re.findall(r"`(\S+=\S+)`", row.split("|")[1]):
-                for each in (command, *re.findall(r"`gwm (\w+)`", row.partition("also for")[2])):
-                    assert takes(each, word, *["model=m"] * ("with a model" in row and each == "segment")), (
-                        row
-                    )
+def field_names(config: type) -> Iterator[str]:
+    """The dotted names of a config's options, with those of its sections."""
+    for name, kind in get_type_hints(config).items():
+        yield name
+        if is_dataclass(kind):
+            yield from (f"{name}.{inner}" for inner in field_names(kind))
+
+
+def test_the_options_that_pages_show_exist() -> None:
+    """The changelog names former options too."""
+    options = {name for command in (*CONFIGS, *SERVERS) for name in field_names(config_class(command))}
+    # One is a placeholder, and the others are keywords in Python.
+    no_options = {"key", "arrays", "class_id", "confidence", "mask", "revision"}
+    text = "".join(BLOCK.sub("", page.read_text()) for page in PAGES if page.name != "CHANGELOG.md")
+    shown = set(re.findall(r"[` ]([a-z_.]+)=", " ".join(re.findall(r"`[^`\n]+`", text))))
+    assert len(shown) > 50
+    assert not sorted(shown - options - no_options)
 
 
 def test_shared_options_are_taken_by_the_commands_that_the_page_names_and_no_others() -> None:
@@ -107,12 +116,3 @@ def test_the_dashboard_and_the_guide_know_all_metrics_and_no_others() -> None:
     grouped = re.findall(r"by \(([\w, ]+)\) \(?(?:rate\()?ray_(gwm_\w+?)(?:_total)?\{", expressions)
     for labels, metric in grouped:
         assert set(labels.split(", ")) <= set(LABELS.get(metric, ("command",))), metric
-
-
-def test_the_tests_that_guarantees_name_exist() -> None:
-    named = set(
-        re.findall(r"`(test_\w+\.py)::(test_\w+)`", (PROJECT / "infra/guides/guarantees.md").read_text())
-    )
-    sources = {path.name: path.read_text() for path in (PROJECT / "tests").rglob("test_*.py")}
-    assert len(named) > 30
-    assert not [name for name in named if f"\ndef {name[1]}(" not in sources.get(name[0], "")]

@@ -20,7 +20,7 @@ from tests.helpers.paths import PROJECT
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("cluster"), pytest.mark.timeout(2400)]
 
-GUIDE = PROJECT / "infra/guides/first-cluster.md"
+GUIDE = PROJECT / "infra/guides/cluster.md"
 BLOCKS = dict(re.findall(r"^```bash\n# (.+?)\n(.*?)^```$", GUIDE.read_text(), re.MULTILINE | re.DOTALL))
 """The guide's commands, by the comment that says where they run."""
 NUM_VIDEOS, NUM_FRAMES = 6, 4

@@ -1,4 +1,4 @@
-"""A week of a bucket that grows, on a cluster of three nodes; infra/guides/buckets.md tells it to people."""
+"""A week of a bucket that grows, on a cluster of three nodes; infra/guides/results.md tells it to people."""
 
 import json
 import os

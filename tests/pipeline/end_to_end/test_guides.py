@@ -6,6 +6,7 @@ read is a block of no language, or of another.
 """
 
 import json
+import logging
 import os
 import re
 import runpy
@@ -14,7 +15,7 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -24,13 +25,17 @@ import fsspec
 import pyarrow.dataset as pads
 import pyarrow.parquet as pq
 import pytest
+import torch
+from torchvision.utils import draw_bounding_boxes, draw_segmentation_masks
 
+import gwm
 from gwm.cli.main import main
 from gwm.common.console import LOGGER
 from gwm.common.errors import DONE, PARTIAL
+from gwm_model import postprocess
 from tests.helpers import tour
 from tests.helpers.few_workers import WORDS
-from tests.helpers.guide_blocks import BLOCKS, EXAMPLES, NEED, PAGES, RUNS
+from tests.helpers.guide_blocks import BLOCKS, EXAMPLES, NEED, PAGES, RUNS, Block
 from tests.helpers.paths import PROJECT
 from tests.helpers.servers import free_port
 
@@ -49,15 +54,6 @@ NEEDS = {
 COMMAND = re.compile(
     r"^(gwm|infra/scripts/\S+|pip|python|export|docker|kubectl|ray|import|from|select) ", re.M
 )
-
-
-@pytest.fixture(autouse=True)
-def _logger_restored(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """A page shows how to change gwm's logger."""
-    level = LOGGER.level
-    monkeypatch.setattr(LOGGER, "handlers", [*LOGGER.handlers])
-    yield
-    LOGGER.setLevel(level)
 
 
 def commands(text: str) -> list[list[str]]:
@@ -135,34 +131,73 @@ def material(made: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pat
     (tmp_path / "DAVIS").symlink_to(made / "DAVIS")
     (tmp_path / "photo.jpg").symlink_to(tmp_path / "DAVIS" / "JPEGImages" / "480p" / "camel" / "00000.jpg")
     (tmp_path / "conf").symlink_to(PROJECT / "conf")
-    gwm = tmp_path / "bin" / "gwm"
-    gwm.parent.mkdir()
+    program = tmp_path / "bin" / "gwm"
+    program.parent.mkdir()
     source = os.pathsep.join(map(str, (PROJECT, PROJECT / "pipeline")))
-    gwm.write_text(f'#!/bin/sh\nexec env PYTHONPATH="{source}" "{sys.executable}" -m gwm "$@"\n')
-    gwm.chmod(0o755)
-    programs = (gwm.parent, Path(sys.executable).parent, os.environ["PATH"])
+    program.write_text(f'#!/bin/sh\nexec env PYTHONPATH="{source}" "{sys.executable}" -m gwm "$@"\n')
+    program.chmod(0o755)
+    programs = (program.parent, Path(sys.executable).parent, os.environ["PATH"])
     monkeypatch.setenv("PATH", os.pathsep.join(map(str, programs)))
     monkeypatch.chdir(tmp_path)
     return tmp_path
 
 
-OTHERS = {block.page for block in BLOCKS if block.runs} - {"buckets.md", "export.md", "mlflow.md"}
-SLOW = {"cutouts.md", "serving.md"}
+SLOW_SECTIONS = ("Cut-outs", "Serve a model over HTTP")
+OTHERS = {block.page for block in BLOCKS if block.runs} - {"cluster.md", "export.md"}
 
 
-@pytest.mark.parametrize(
-    "page", [pytest.param(page, marks=[pytest.mark.slow] * (page in SLOW)) for page in sorted(OTHERS)]
-)
+def of_page(page: str) -> list[Block]:
+    return [block for block in BLOCKS if block.page == page and block.section not in SLOW_SECTIONS]
+
+
+def of_section(section: str) -> list[Block]:
+    return [block for block in BLOCKS if block.section == section]
+
+
+@pytest.mark.parametrize("page", sorted(OTHERS))
 @pytest.mark.variant
 def test_every_block_runs(page: str, material: Path, without_ray: None) -> None:
-    run_blocks(page, {"8000": str(free_port())})
+    run_blocks(of_page(page), {})
+
+
+@pytest.mark.parametrize("section", SLOW_SECTIONS)
+@pytest.mark.slow
+def test_every_block_of_a_slow_section_runs(section: str, material: Path, without_ray: None) -> None:
+    run_blocks(of_section(section), {"8000": str(free_port())})
+
+
+def test_the_page_on_clusters_runs_no_block_outside_the_sections_that_have_a_test() -> None:
+    assert {block.section for block in of_page("cluster.md") if block.runs} == {"Buckets", "MLflow"}
+
+
+@pytest.mark.variant
+def test_the_names_that_pages_show_without_a_block_work(material: Path, without_ray: None) -> None:
+    found = gwm.load("model", min_confidence=0.5, tiles=2, refine={"colour_cut": False})("photo.jpg")
+    assert found.probability.shape == found.mask.shape
+    assert 0 <= found.quality <= 1
+    assert found.object_score is None
+    assert len(found.objects) == len(found.boxes)
+    picture = torch.from_numpy(found.image).permute(2, 0, 1)
+    picture = draw_segmentation_masks(picture, torch.from_numpy(found.masks), alpha=0.4)
+    assert draw_bounding_boxes(picture, torch.from_numpy(found.boxes)).shape[1:] == found.mask.shape
+
+    finder, photo = gwm.load_object_finder("model"), gwm.read_image("photo.jpg")
+    image = finder.downscaler(photo.permute(1, 2, 0).numpy())
+    (output,) = finder.predict([image])
+    prediction = postprocess(output, photo.shape[1:], image, finder.refine)
+    assert (prediction.mask == finder.find(photo).numpy()).all()
+
+    reader = gwm.FrameReader(gwm.open_flow_dataset("flow"))
+    frame = reader.read(reader.flow.num_frames - 1)
+    assert frame.image.shape[:2] == frame.flow.shape[2:]
+    assert logging.getLogger("gwm") is LOGGER
 
 
 @pytest.mark.slow
 def test_every_block_about_exports_runs_and_the_example_reads_its_graph(
     material: Path, without_ray: None
 ) -> None:
-    run_blocks("export.md", {})
+    run_blocks(of_page("export.md"), {})
     names = runpy.run_path(str(EXAMPLES / "onnx_segmenter.py"))
     assert names["mask"].shape == names["photo"].shape[:2]
 
@@ -171,7 +206,7 @@ def test_every_block_about_exports_runs_and_the_example_reads_its_graph(
 def test_every_block_about_buckets_runs(material: Path, s3: Any, ray_local: None) -> None:
     """The same commands as the tour's, and as long."""
     fsspec.filesystem("s3").put(f"{material}/videos/", f"{s3.url}/videos/", recursive=True)
-    run_blocks("buckets.md", {"s3://bucket": s3.url})
+    run_blocks(of_section("Buckets"), {"s3://bucket": s3.url})
     bucket = fsspec.filesystem("s3")
     bucket.invalidate_cache()
     shards = bucket.glob(f"{s3.url}/try/masks/shards/*.parquet")
@@ -179,13 +214,12 @@ def test_every_block_about_buckets_runs(material: Path, s3: Any, ray_local: None
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", ["extending.md", "python.md"])
-def test_every_block_that_needs_ray_runs(page: str, material: Path, ray_local: None) -> None:
+def test_every_block_that_needs_ray_runs(material: Path, ray_local: None) -> None:
     names: dict[str, Any] = {"__name__": "guide"}
-    texts = [block.text for block in BLOCKS if (block.page, block.need) == (page, "Ray")]
-    assert texts
-    for text in texts:
-        exec(compile(text, page, "exec"), names)
+    blocks = [block for block in BLOCKS if block.need == "Ray"]
+    assert blocks
+    for block in blocks:
+        exec(compile(block.text, block.page, "exec"), names)
 
 
 @pytest.mark.slow
@@ -206,7 +240,7 @@ def test_every_block_about_mlflow_runs(
         "do sleep": "do kill -0 $!; sleep",  # a server that has died is not waited for
     }
     try:
-        names = run_blocks("mlflow.md", places)
+        names = run_blocks(of_section("MLflow"), places)
     finally:
         with suppress(FileNotFoundError, ProcessLookupError):
             print((material / "serve.log").read_text())
@@ -221,13 +255,13 @@ def test_every_block_about_mlflow_runs(
     assert names["predictions"][0]["error"] is None
 
 
-def run_blocks(page: str, places: Mapping[str, str]) -> dict[str, Any]:
-    """Runs the blocks of a page that say no need, with a test's places for theirs, and returns Python's names."""
+def run_blocks(blocks: Sequence[Block], places: Mapping[str, str]) -> dict[str, Any]:
+    """Runs the blocks that say no need, with a test's places for theirs, and returns Python's names."""
     names: dict[str, Any] = {"__name__": "guide"}
-    for block in BLOCKS:
-        if block.page != page or not block.runs:
-            continue
-        text = block.text
+    running = [block for block in blocks if block.runs]
+    assert running
+    for block in running:
+        page, text = block.page, block.text
         for theirs, ours in places.items():
             text = text.replace(theirs, ours)
         if block.language == "python":

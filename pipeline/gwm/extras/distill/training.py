@@ -194,7 +194,7 @@ def initial_network(plan: DistillPlan) -> CompactNetwork:
             raise GwmError(str(error)) from error
         raise GwmError(
             f"The weights of {LIGHT.backbone} cannot be downloaded ({first_line(error.__cause__)}): run "
-            "python -m gwm_model.download where there is a network, and copy its cache, as infra/guides/weights.md "
+            "python -m gwm_model.download where there is a network, and copy its cache, as infra/guides/installing.md "
             "says."
         ) from error
 
