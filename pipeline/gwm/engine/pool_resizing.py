@@ -131,7 +131,7 @@ class _Resizer(BackpressurePolicy):
 
     def _lacking_workers(self) -> int:
         """Returns how many more workers the queue could keep busy, at most as many as there are, if all are busy."""
-        size = self._workers.current_size()
+        size: int = self._workers.current_size()
         if self._workers.num_pending_actors() or self._workers.num_idle_actors() or size != self._size:
             return 0
         allowed = self._pool.room_in(self._pool.limits) - size
@@ -139,7 +139,7 @@ class _Resizer(BackpressurePolicy):
 
     def _lacking_cpus(self, op: Any) -> int:
         """Returns how many more CPUs a stage's queue could keep busy, at most as many as there are, if it has none."""
-        budget, each = self._manager.get_budget(op), op.min_scheduling_resources().cpu
+        budget, each = self._manager.get_budget(op), float(op.min_scheduling_resources().cpu)
         if budget is None or budget.cpu >= each:
             return 0
         own = self._share.resources["CPU"]
