@@ -291,12 +291,14 @@ def _start_ray() -> None:
 
     from gwm.common import local_ray
     from gwm.engine import ray_start
+    from gwm.engine.agent_ports import without_waiting_for_agents
     from gwm.engine.failures import LOCAL_ENVIRONMENT
 
     for name, value in LOCAL_ENVIRONMENT.items():
         os.environ.setdefault(name, value)
     memory = {"object_store_memory": 300 * 2**20}
-    ray.init(address="local", num_cpus=2, log_to_driver=False, **ray_start.NO_DASHBOARD, **memory)
+    with without_waiting_for_agents():
+        ray.init(address="local", num_cpus=2, log_to_driver=False, **ray_start.NO_DASHBOARD, **memory)
     local_ray.is_own = True  # as a command's own
     # Nobody reads the logs, and it looks through all of them ten times a second.
     ray._private.worker._global_node.kill_log_monitor()

@@ -135,7 +135,8 @@ class _Resizer(BackpressurePolicy):
         if self._workers.num_pending_actors() or self._workers.num_idle_actors() or size != self._size:
             return 0
         allowed = self._pool.room_in(self._pool.limits) - size
-        return max(0, min(self._queued(self._network), self._size, allowed))
+        lacking: int = min(self._queued(self._network), size, allowed)
+        return max(0, lacking)
 
     def _lacking_cpus(self, op: Any) -> int:
         """Returns how many more CPUs a stage's queue could keep busy, at most as many as there are, if it has none."""
@@ -144,4 +145,5 @@ class _Resizer(BackpressurePolicy):
             return 0
         own = self._share.resources["CPU"]
         allowed = max(0.0, self._pool.limits["CPU"] - own)
-        return math.ceil(min(self._queued(op) * each, max(1.0, own), allowed))
+        lacking: float = min(self._queued(op) * each, max(1.0, own), allowed)
+        return math.ceil(lacking)
