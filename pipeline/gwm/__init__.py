@@ -77,4 +77,7 @@ _MODULES = {
 def __getattr__(name: str) -> Any:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(_MODULES[name]) if name in _MODULES else gwm_model, name)
+    from gwm.common.torch_setup import rare_garbage_collections
+
+    with rare_garbage_collections():
+        return getattr(import_module(_MODULES[name]) if name in _MODULES else gwm_model, name)

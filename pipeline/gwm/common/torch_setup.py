@@ -41,6 +41,18 @@ def collect_garbage_rarely() -> None:
     atexit.register(_skip_last_collection)
 
 
+@contextmanager
+def rare_garbage_collections() -> Iterator[None]:
+    """Makes garbage collection rarer within a call of the library, which may import torch; restores the caller's."""
+    thresholds = gc.get_threshold()
+    if thresholds[0]:  # 0 turns it off
+        gc.set_threshold(max(thresholds[0], YOUNG_OBJECTS))
+    try:
+        yield
+    finally:
+        gc.set_threshold(*thresholds)
+
+
 def _skip_last_collection() -> None:
     # Optimizers and exports import it, and with it extensions that print what is left at the end as leaked.
     if "torch._dynamo" not in sys.modules:

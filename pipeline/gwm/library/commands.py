@@ -23,7 +23,7 @@ from gwm.common.console import say
 from gwm.common.errors import GwmError
 from gwm.common.load_config import TO_BE_GIVEN, Options, load_config, merged_values, python_options
 from gwm.common.local_ray import local_ray_environment
-from gwm.common.torch_setup import default_torch_modes, keeping_torch_settings
+from gwm.common.torch_setup import default_torch_modes, keeping_torch_settings, rare_garbage_collections
 from gwm.config import ExportConfig
 from gwm.formats.dataset import check_writable
 from gwm.formats.input_lists import stored_list
@@ -80,7 +80,12 @@ def _run(
             output = _output_for_list(command, path, {**options, key: "list"})
             options[key] = stack.enter_context(stored_list(options[key], output))
         config = read_config(command, path, [], options)
-        with local_ray_environment(config.placement.address), keeping_torch_settings(), default_torch_modes():
+        with (
+            rare_garbage_collections(),
+            local_ray_environment(config.placement.address),
+            keeping_torch_settings(),
+            default_torch_modes(),
+        ):
             summary = dict(run_command(command, config, [*options]))
     if warning := summary.get("warning"):
         say(f"gwm: warning: {warning}")

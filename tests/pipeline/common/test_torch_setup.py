@@ -1,3 +1,4 @@
+import gc
 import subprocess
 import sys
 
@@ -69,3 +70,17 @@ def test_a_gpu_uses_neither_tf32_nor_the_attention_of_cudnn_while_gwm_works(
         torch_setup.set_up_torch(1, "cuda")
         assert flags() == [False] * 3
     assert flags() == [True] * 3
+
+
+@pytest.mark.parametrize(("callers", "within"), [(700, torch_setup.YOUNG_OBJECTS), (0, 0), (10**6, 10**6)])
+def test_a_call_of_the_library_leaves_the_callers_garbage_collection_as_it_was(
+    callers: int, within: int
+) -> None:
+    usual = gc.get_threshold()
+    gc.set_threshold(callers)
+    try:
+        with torch_setup.rare_garbage_collections():
+            assert gc.get_threshold()[0] == within
+        assert gc.get_threshold() == (callers, *usual[1:])
+    finally:
+        gc.set_threshold(*usual)

@@ -115,7 +115,12 @@ def test_min_confidence_exports_what_a_stricter_run_would(format_: str, tmp_path
         output = exported(write_masks(tmp_path / name, rows), format_, **options)
         return [path.read_bytes() for path in sorted([output, *output.rglob("*")]) if path.is_file()]
 
-    strict = [row_of(name, {box: c for box, c in own.items() if c >= 0.6}) for name, own in FOUND.items()]
+    confident = [row_of(name, {box: c for box, c in own.items() if c >= 0.6}) for name, own in FOUND.items()]
+    # The foreground of a run does not depend on min_confidence.
+    strict = [
+        replace(row, mask_rle=whole.mask_rle, area_fraction=whole.area_fraction)
+        for row, whole in zip(confident, ROWS, strict=True)
+    ]
     assert content("all", ROWS, min_confidence=0.6) == content("strict", strict)
 
 
