@@ -263,9 +263,9 @@ class Cases:
 
     def demo(self) -> None:
         """The README's demo. Before 0.2, it was `gwm demo --paper`."""
-        command = partial(cost, "-m", "gwm", "demo")
-        earlier = command("--paper", "--output", self.fresh("demo-earlier"), checkout=EARLIER)
-        today = command("--output", self.fresh("demo"))
+        command = partial(cost, "-m", "gwm", "demo", "--output")
+        with_paper = partial(command, self.fresh("demo-earlier"), "--paper", checkout=EARLIER)
+        earlier, today = at_once([with_paper, partial(command, self.fresh("demo"))])
         beside_earlier("the README's demo", "CPU time", (earlier.cpu_s, today.cpu_s), at_most=0.75)
 
 
