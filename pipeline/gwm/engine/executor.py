@@ -22,7 +22,7 @@ from gwm.common.placement import ClusterPlacement, StagePlacement, TaskPlacement
 from gwm.engine.device_faults import after_device_fault, is_fault_of_device
 from gwm.engine.failures import starts_again
 from gwm.engine.resources import torch_device
-from gwm.engine.stage import Stage, kept_together
+from gwm.engine.stage import UNITS_COUNTED, Stage, kept_together
 from gwm.resume.units import Ended, Outcome, Postponed, unbundled
 
 Stages = Sequence[Stage[Any, Any]] | Callable[[], Sequence[Stage[Any, Any]]]
@@ -30,8 +30,6 @@ Stages = Sequence[Stage[Any, Any]] | Callable[[], Sequence[Stage[Any, Any]]]
 Pending = Iterable[Any] | Callable[[], Iterable[Any]]
 """The units to do, or a function that lists those that are still to do. Only a function allows retries."""
 
-UNITS_COUNTED = 2_500
-"""This many units are listed without waiting for a result, so that progress knows the total."""
 MAX_ROUNDS_WITHOUT_PROGRESS = 5
 """A healthy worker that starts late may get no unit in the first rounds."""
 FAILURES_OF_A_FAULTY_DEVICE = 3

@@ -31,9 +31,9 @@ from ray.data.block import Block, BlockMetadata
 from ray.data.datasource import ReadTask
 
 from gwm.common.errors import GwmError
-from gwm.engine.executor import UNITS_COUNTED
 from gwm.engine.failures import is_slow_start
 from gwm.engine.pools import Pool, cluster_resources
+from gwm.engine.stage import UNITS_COUNTED
 from gwm.resume.units import Ended, Input
 
 MAX_PAGE_INPUTS = 64

@@ -11,6 +11,7 @@ from ray.data import ActorPoolStrategy, DataContext
 from gwm.common import local_ray
 from gwm.common.placement import StagePlacement
 from gwm.engine.failures import actor_options
+from gwm.engine.ray_start import free_resources
 from gwm.engine.resources import cpus_of, torch_threads
 
 Resources = Mapping[str, float]
@@ -120,11 +121,6 @@ class Pool:
 def cluster_resources() -> dict[str, float]:
     """Returns all that the cluster's machines have."""
     return dict(ray.cluster_resources())  # type: ignore[no-untyped-call]
-
-
-def free_resources() -> dict[str, float]:
-    """Returns what no task, actor or placement group holds."""
-    return dict(ray.available_resources())  # type: ignore[no-untyped-call]
 
 
 def _alone_on_gpus(place: StagePlacement) -> StagePlacement:

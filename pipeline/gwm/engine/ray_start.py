@@ -138,6 +138,11 @@ def machines() -> list[dict[str, float]]:
     return [node["Resources"] for node in nodes if node["Alive"]]
 
 
+def free_resources() -> dict[str, float]:
+    """Returns what no task, actor or placement group holds."""
+    return dict(ray.available_resources())  # type: ignore[no-untyped-call]
+
+
 def silence(name: str) -> None:
     """Stops a logger from writing to the terminal, except warnings about settings; it still writes to its log file."""
     logger = logging.getLogger(name)

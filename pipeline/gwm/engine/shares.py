@@ -15,7 +15,8 @@ from typing import NamedTuple
 import ray
 from ray.experimental import internal_kv
 
-from gwm.engine.pools import Pool, Resources, cluster_resources, free_resources
+from gwm.engine.pools import Pool, Resources, cluster_resources
+from gwm.engine.ray_start import free_resources
 from gwm.engine.shared_state import running_jobs
 
 PREFIX = "gwm-claim"

@@ -22,6 +22,9 @@ from gwm.formats.dataset import Dataset
 from gwm.inputs.files import InputAwayError
 from gwm.resume.units import Bundle, Ended, Failure, Outcome, Timed, Unit, add_seconds, bare, unit_of
 
+UNITS_COUNTED = 2_500
+"""This many units are listed without waiting for a result, so that progress knows the total."""
+
 In = TypeVar("In")
 Out = TypeVar("Out")
 

@@ -11,8 +11,7 @@ import ray
 from gwm.common import local_ray
 from gwm.common.console import counted, say
 from gwm.common.errors import GwmError
-from gwm.engine.pools import free_resources
-from gwm.engine.ray_start import machines
+from gwm.engine.ray_start import free_resources, machines
 
 SECONDS_BETWEEN_LOOKS = 1.0
 PATIENCE_S, SECONDS_BETWEEN_MESSAGES = 60.0, 300.0

@@ -25,8 +25,9 @@ from gwm.engine import ray_hooks
 from gwm.engine.device_faults import after_device_fault, is_fault_of_device
 from gwm.engine.failures import task_options
 from gwm.engine.feed import Feed
-from gwm.engine.pools import Pool, free_resources
+from gwm.engine.pools import Pool
 from gwm.engine.progress_relay import ProgressRelay
+from gwm.engine.ray_start import free_resources
 from gwm.engine.resources import cpus_of, fitted_to_machine, torch_device, torch_threads
 from gwm.engine.shared_state import num_restarts
 from gwm.engine.stage import Stage, kept_together
