@@ -35,6 +35,7 @@ import pyarrow as pa
 from gwm.engine.stage import LastStage, Stage
 from gwm.formats import manifest
 from gwm.formats.dataset import Dataset, unit_id
+from gwm.inputs.kinds import Source
 from gwm.resume.units import Outcome, Unit
 
 VIDEO_CLIPS = 47
@@ -108,8 +109,9 @@ class PlanClips(Stage[Any, list[Unit]]):
     """Plans clips without opening their video."""
 
     def work(self, unit: Any) -> Iterator[list[Unit]]:
-        """Each clip by itself."""
+        """Each clip by itself, with a checksum: a rerun tries a video without one again."""
         keys = manifest.input_key(unit.name, unit.sources[0].size_bytes)
+        versions = manifest.input_versions([1], unit.sources)
         for number in range(VIDEO_CLIPS):
             first = VIDEO_CLIPS * (number == 0)
             yield [
@@ -117,6 +119,7 @@ class PlanClips(Stage[Any, list[Unit]]):
                     unit=unit_id(unit.name, number),
                     source=unit.name,
                     keys=keys,
+                    versions=versions,
                     video_units=VIDEO_CLIPS,
                     input_units=first,
                 )
@@ -158,8 +161,8 @@ class Write(LastStage[Any]):
 
     def work(self, unit: Any) -> Iterator[Outcome]:
         """The unit's outcome."""
-        versions = [unit.versions] if hasattr(unit, "versions") else []
-        metadata = {b"source": unit.source, **manifest.shard_metadata(unit.keys, unit.video_units, *versions)}
+        inputs = manifest.shard_metadata(unit.keys, unit.video_units, unit.versions)
+        metadata = {b"source": unit.source, **inputs}
         table = pa.table({"source": getattr(unit, "names", [unit.source])}).replace_schema_metadata(metadata)
         yield Outcome.of(unit, "done", self.output.write_shard(unit.unit, table))
 
@@ -224,7 +227,9 @@ def finished_clips(num_videos: int) -> Iterator[manifest.ShardEntry]:
     """Manifest rows for all videos of the bucket but the first and the NEW_VIDEOS last."""
     for video in range(num_videos - 1 - NEW_VIDEOS):
         name = Keys(num_videos, ".mp4")[1 + video].removeprefix("in/")
-        own: dict[str, Any] = {"keys": manifest.input_key(name, FILE_BYTES), "versions": bytes(8)}
+        listed = Source(url=name, name=name, kind="video", version=f"{1 + video:032x}")
+        versions = manifest.input_versions([1], [listed])
+        own: dict[str, Any] = {"keys": manifest.input_key(name, FILE_BYTES), "versions": versions}
         for number in range(video * VIDEO_CLIPS, (video + 1) * VIDEO_CLIPS):
             yield made_up_entry(number, source=name, video_units=VIDEO_CLIPS, **own)
 
