@@ -3,7 +3,7 @@
 import hashlib
 import inspect
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from pkgutil import resolve_name
@@ -15,8 +15,8 @@ from torch import Tensor, nn
 
 from gwm_model.config import Precision
 from gwm_model.errors import OwnNetworkError, first_line
+from gwm_model.flow.batched import BatchedFlow
 from gwm_model.flow.raft_weights import weights_sha256
-from gwm_model.memory import in_halves
 from gwm_model.networks.precision import autocast
 
 
@@ -32,8 +32,8 @@ class FlowModule(Protocol):
         ...
 
 
-class OwnFlow:
-    """Estimates flow with a user's network, `pairs_per_batch` frame pairs at once, or fewer if memory is short."""
+class OwnFlow(BatchedFlow):
+    """Estimates flow with a user's network."""
 
     def __init__(
         self,
@@ -48,22 +48,11 @@ class OwnFlow:
         make = _imported(import_path)
         network = _made(import_path, make, weights)
         self.weights_sha256: str | None = _digest(make, network, weights)
-        self.network = network.eval().requires_grad_(False).to(device)
-        self.device = torch.device(device)
-        self.precision: Precision = "float32" if precision == "auto" else precision
-        self.pairs_per_batch = pairs_per_batch
-
-    def __call__(
-        self, frames: UInt8[Tensor, "T 3 H W"], pairs: Sequence[tuple[int, int]]
-    ) -> Iterator[Float[Tensor, "2 H W"]]:
-        """Yields the optical flow [2, H, W], in pixels and on `device`, of each pair of frame indices, in order."""
-        for start in range(0, len(pairs), self.pairs_per_batch):
-            batch = torch.tensor(pairs[start : start + self.pairs_per_batch])
-            for flows in in_halves(batch, lambda some: self._flow(frames[some[:, 0]], frames[some[:, 1]])):
-                yield from flows
+        super().__init__(network, device, precision, pairs_per_batch)
 
     @torch.no_grad()
-    def _flow(self, first: UInt8[Tensor, "P 3 H W"], second: UInt8[Tensor, "P 3 H W"]) -> Tensor:
+    def _flow(self, images: UInt8[Tensor, "P 2 3 H W"]) -> Float[Tensor, "P 2 H W"]:
+        first, second = images.transpose(0, 1).contiguous()
         try:
             with autocast(self.device, self.precision):
                 flow = self.network(first.to(self.device) / 255, second.to(self.device) / 255)

@@ -2,7 +2,6 @@
 
 import logging
 import warnings
-from collections.abc import Iterator, Sequence
 from contextlib import redirect_stdout
 from pickle import UnpicklingError
 from typing import Any
@@ -14,9 +13,9 @@ from torch.nn import functional as F
 
 from gwm_model.config import NewerEstimator, Precision
 from gwm_model.errors import first_line
+from gwm_model.flow.batched import BatchedFlow
 from gwm_model.flow.raft import MIN_SIDE_PX
 from gwm_model.flow.raft_weights import weights_sha256
-from gwm_model.memory import in_halves
 from gwm_model.networks.precision import autocast
 from gwm_model.networks.weights import limited_silence
 
@@ -30,8 +29,8 @@ PRETRAINED: dict[NewerEstimator, str] = {
 """The published weights of each network that were trained on the most diverse scenes."""
 
 
-class NewerFlow:
-    """Estimates flow with a ptlflow network, `pairs_per_batch` frame pairs at once, or fewer if memory is short."""
+class NewerFlow(BatchedFlow):
+    """Estimates flow with a network of ptlflow."""
 
     def __init__(
         self,
@@ -42,21 +41,8 @@ class NewerFlow:
         precision: Precision = "auto",
         pairs_per_batch: int = 8,
     ):
-        self.network: Any = load_network(name, weights).eval().requires_grad_(False).to(device)
-        self.device = torch.device(device)
-        # The error that bfloat16 adds was measured for RAFT alone.
-        self.precision: Precision = "float32" if precision == "auto" else precision
-        self.pairs_per_batch = pairs_per_batch
+        super().__init__(load_network(name, weights), device, precision, pairs_per_batch)
         self.weights_sha256: str | None = weights_sha256(self.network)
-
-    def __call__(
-        self, frames: UInt8[Tensor, "T 3 H W"], pairs: Sequence[tuple[int, int]]
-    ) -> Iterator[Float[Tensor, "2 H W"]]:
-        """Yields the optical flow [2, H, W], in pixels and on `device`, of each pair of frame indices, in order."""
-        for start in range(0, len(pairs), self.pairs_per_batch):
-            batch = torch.tensor(pairs[start : start + self.pairs_per_batch])
-            for flows in in_halves(batch, lambda some: self._flow(frames[some])):
-                yield from flows
 
     @torch.no_grad()
     def _flow(self, images: UInt8[Tensor, "P 2 3 H W"]) -> Float[Tensor, "P 2 H W"]:

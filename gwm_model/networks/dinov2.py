@@ -186,7 +186,8 @@ class DinoV2(nn.Module):
         """Returns position embeddings for this grid. Frozen ones are cached, which saves 3 % on a CPU."""
         if torch.compiler.is_compiling() or self.pos_embed.requires_grad:
             return self._interpolated_positions(height, width)
-        key, known = (height, width, version_of(self.pos_embed)), self._known_positions
+        key = height, width, version_of(self.pos_embed)
+        known = self._known_positions
         if key not in known:
             recent = dict([*known.items()][1 - KNOWN_GRIDS :])  # a new one, since other threads read the old
             self._known_positions = known = recent | {

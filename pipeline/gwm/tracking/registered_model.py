@@ -17,6 +17,7 @@ from gwm.common.errors import GwmError
 from gwm.config import ExportConfig, TrackingConfig
 from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
+from gwm.formats.model_folder import has_model
 from gwm.formats.record import read_record
 from gwm.io import storage
 from gwm_model.config import CONFIG_FILE, WEIGHTS_FILE
@@ -54,7 +55,7 @@ def is_named(model: str | None) -> TypeGuard[str]:
 
 def is_unfinished(model: str) -> bool:
     """Whether a folder holds a training that has not written its model yet."""
-    if storage.exists(storage.join(model, CONFIG_FILE)):
+    if has_model(model):
         return False
     return (record := read_record(model)) is not None and record.kind == "model" and "flow" in record.values
 
@@ -78,7 +79,7 @@ def _checkpoint_copy(training: str, output: str) -> str:
     used = ((begun and begun.text("model")) or "").rpartition("/")[2]
     name = used if used.startswith(start) else f"{start}{step_of(checkpoint.name)}"
     copy = storage.join(storage.absolute(output), COPIES, name)
-    if not storage.exists(storage.join(copy, CONFIG_FILE)):
+    if not has_model(copy):
         write_segmenter(segmenter_of(training, checkpoint), copy)
     say_once(
         f"gwm: the training in {training} is unfinished, so its checkpoint of step {name.removeprefix(start)} is used."
@@ -96,7 +97,7 @@ def model_folder(model: str, tracking: TrackingConfig, output: str) -> str:
 
     found, server = _find(model, tracking)
     copy = storage.join(storage.absolute(output), COPIES, found.name)
-    if not storage.exists(storage.join(copy, CONFIG_FILE)):
+    if not has_model(copy):
         with tempfile.TemporaryDirectory(prefix="gwm-") as temporary:
             with _explained(model, server):
                 folder = download_segmenter(found, server, Path(temporary))
@@ -131,7 +132,7 @@ def copy_segmenter(url: str, to: str) -> str:
 def _builtin_copy(url: str) -> str:
     from gwm.formats.model import builtin_segmenter, write_segmenter  # it loads the codecs
 
-    if not storage.exists(storage.join(url, CONFIG_FILE)):
+    if not has_model(url):
         write_segmenter(builtin_segmenter(), url)
     return url
 
