@@ -31,7 +31,8 @@ class ObjectNetwork(nn.Module):
     """Resized images of any aspect ratio -> probabilities of the K regions on the network's grid, and of the object.
 
     This is `ObjectFinder.predict` for still images in float32, with the decoder. It leaves out what a fixed graph
-    cannot follow: bars, stray parts and crop refinement.
+    cannot follow: bars, stray parts and crop refinement. Where these do not matter, it gives gwm's masks of an image
+    from `ObjectFinder.resize(image, still=True)`.
     """
 
     def __init__(self, segmenter: Segmenter):
@@ -68,7 +69,10 @@ def export_program(segmenter: Segmenter) -> ExportedProgram:
 
 
 def graph_metadata(segmenter: Segmenter) -> dict[str, str]:
-    """Returns what an exported graph must carry for `objects_from_graph`; nothing without an instance head."""
+    """Returns what an exported graph must carry for `objects_from_graph`; nothing without an instance head.
+
+    An ONNX file has it in its metadata, and a .pt2 file as an extra file of the same name.
+    """
     if not segmenter.finds_instances:
         return {}
     return {GRAPH_METADATA_KEY: json.dumps(segmenter.head_settings.description())}

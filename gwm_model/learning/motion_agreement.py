@@ -5,7 +5,7 @@ The motion loss itself would not serve. Near ground before far ground lowers it 
 Training applies `motion_agreement` to held-out frames. `gwm segment` compares up to four finished masks of each video
 with new pseudo-labels, which come from other backgrounds and OpenCV's DIS flow. If a model has other features than the
 default, as that of the paper's configs does, the labeller then takes its prior from the built-in model. With a U-Net,
-or if DINOv2 has not been downloaded, it has no prior.
+or if DINOv2 has not been downloaded, it has no prior, and good masks of a moving camera can then fail the check.
 """
 
 import torch

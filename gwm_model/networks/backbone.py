@@ -44,7 +44,11 @@ KNOWN_WEIGHTS = {
         "their last block are not learned without labels"
     )
 }
-"""Warnings about published weights, by their `weights_digest`."""
+"""Warnings about published weights, by their `weights_digest`; that of the default DINOv2 is b6648320fff2290b.
+
+A backbone that is not listed may still have learned from labels, as have those of timm whose names end in `ft_in1k` or
+`tv_in1k`. DINO and DINOv2 learned from images alone.
+"""
 
 
 class Backbone(nn.Module):

@@ -21,7 +21,7 @@ spec:
   enableInTreeAutoscaling: true
   autoscalerOptions: {version: v2, idleTimeoutSeconds: 300}
   headGroupSpec:
-    rayStartParams: {num-cpus: "0"}  # no stage runs here; the driver needs up to 4 GB and two cores
+    rayStartParams: {num-cpus: "0"}  # no stage runs here; a driver needs up to 4 GB and two cores, so two fit
     template:
       spec:
         serviceAccountName: gwm

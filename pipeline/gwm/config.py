@@ -390,7 +390,7 @@ class TrainConfig:
     cache: CacheConfig = CacheConfig()
     num_steps: int = 0
     """0 takes one step for each frame, at most 20,000, with batch_size=8. A larger batch takes proportionally fewer,
-    but at least 300 (800 for MaskFormer and the U-Net). A larger number continues a training, also a finished one."""
+    but at least 300 (800 for most heads from scratch). A larger number continues a training, also a finished one."""
     instance_steps: int | None = None
     """Training steps of the instance head, which tells objects apart. It is trained after the default
     model, by default for as many steps; 0 trains none."""

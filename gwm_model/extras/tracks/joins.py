@@ -2,6 +2,8 @@
 
 Distances are in object *sizes*: the square root of a box's area. `tempo` is how many times faster than pedestrians the
 video's objects move, and at least 1.
+
+The camera's own motion is not compensated, so an object that is hidden during a pan may get a new track.
 """
 
 import numpy as np

@@ -1,6 +1,7 @@
 """The separator, a small U-Net that splits a foreground mask into objects: each pixel votes for its object's box.
 
-Boxes are regressed as in FCOS (Tian et al., ICCV 2019). The weights beside this file were trained on drawn figures.
+Boxes are regressed as in FCOS (Tian et al., ICCV 2019). The weights beside this file were trained on drawn figures,
+by infra/scripts/shipped_weights/train_separator.py.
 """
 
 from collections.abc import Callable, Iterator, Mapping

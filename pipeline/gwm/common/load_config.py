@@ -1,6 +1,7 @@
 """Loads a command's config: its defaults, overridden by a YAML file, and then by arguments or Python values.
 
 Files and `key=value` arguments are text, which pydantic converts to each option's type. Python values stay as they are.
+Of two arguments with the same key, the later one counts.
 """
 
 import dataclasses

@@ -9,6 +9,9 @@ once and then keeps it.
 Every row is a row group, so that one frame can be read alone.
 `shot` is the `frame_index` of the first frame that the clip saw of this shot. A clip with a negative gap also sees
 frames before its own: then `shot` equals `frame_index` exactly where a shot begins.
+To number shots across shards, count the earlier rows whose `has_flow_p1` is false. Such a row's flow is zero.
+Single frames of a budget also have frames without flow: `nearby` has those around the row's own, and `background`, in
+a shard's first row, those of the whole video.
 Gaps count kept frames (decode.stride, decode.fps). Schema metadata: schema_version, kind, source, gaps,
 flow_scale, estimator, iterations, precision, weights_sha256, height_px, width_px; precomputed flow has
 estimator=files and lacks the next three keys. Shards of version 1 hold Arrow's `fixed_shape_tensor` in the place of

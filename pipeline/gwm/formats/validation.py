@@ -15,7 +15,7 @@ VALIDATION = "validation.json"
 IMAGES_FILE = "validation-images.txt"
 """The file in a training's output that names its latest `validation`, for reruns that name none."""
 LEAST_AGREEMENT = 0.4
-"""A video whose agreement score is below this has masks that disagree with its motion."""
+"""A video whose agreement score is below this has masks that disagree with its motion. Good ones mostly reach 0.7."""
 MOST_FAILED = 0.25
 """The share of disagreeing videos that triggers a warning. A few may disagree merely because of parallax or water."""
 VIDEOS_NAMED = 3

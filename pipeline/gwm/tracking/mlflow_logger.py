@@ -1,4 +1,7 @@
-"""Best-effort MLflow logging through a queue and one thread, so that an outage neither stops nor slows a job."""
+"""Best-effort MLflow logging through a queue and one thread, so that an outage neither stops nor slows a job.
+
+Metrics wait in the queue for up to a second, so a killed job loses its last ones.
+"""
 
 import os
 import posixpath

@@ -7,6 +7,8 @@
 | label_studio | JSON with a task for each image           | a polygon                         |
 | cvat         | XML of "CVAT for images 1.1"              | a mask, or a polygon              |
 
+YOLO's images lie in one folder, as supervision needs. FiftyOne skips the masks in CVAT's format, but reads COCO's.
+
 Label Studio and CVAT also get each object's confidence, if it has one. Each `write_` function returns the counts for
 the export's summary.
 """

@@ -237,7 +237,10 @@ def _event_times(event: Event, video_start: StartTime) -> Row:
 
 
 def tracks_table(videos: ExportedVideos) -> Table:
-    """Returns a table with a row for each tracked object in each frame: its box, centre of mass, area and zones."""
+    """Returns a table with a row for each tracked object in each frame: its box, centre of mass, area and zones.
+
+    The column `zone` joins several zones with `|`.
+    """
     config = videos.config
     videos.counts["rows"] = 0
 

@@ -280,7 +280,10 @@ def _starts_at_end_of(first: _File, second: _File, fold: int = 0) -> bool:
 
 
 def _is_next_chapter(first: _File, second: _File) -> bool:
-    """Tells whether the second file's name, time code or time stamps continue the first's, whatever the time of day."""
+    """Tells whether the second file's name, time code or time stamps continue the first's, whatever the time of day.
+
+    Only a chapter's number counts in a name. A plain counter also rises between unrelated recordings.
+    """
     if first.name.chapter is not None:
         return (second.name.recording, second.name.chapter) == (first.name.recording, first.name.chapter + 1)
     length_s = first.video.clock.length_s

@@ -1,4 +1,7 @@
-"""Reads only the sample tables of MP4 and MOV files, which hold all frame times in a thousandth of the file."""
+"""Reads only the sample tables of MP4 and MOV files, which hold all frame times in a thousandth of the file.
+
+A fragmented file has no such tables in one place, and is read whole.
+"""
 
 from typing import BinaryIO
 
