@@ -47,7 +47,7 @@ class Tape(TorchDispatchMode):
             again = tree_leaves(function(*args, **kwargs))
             for place, tensor in zip(tree_leaves(result), again, strict=True):
                 if isinstance(place, torch.Tensor) and place.data_ptr() != tensor.data_ptr():
-                    place.detach().copy_(tensor)
+                    place.detach().copy_(tensor.view_as(place))  # it may have been squeezed since
 
 
 @pytest.fixture

@@ -59,6 +59,13 @@ def overlap(finder: ObjectFinder, frames: np.ndarray, truth: np.ndarray) -> floa
     return (found & truth).sum() / (found | truth).sum()
 
 
+def general_finder() -> ObjectFinder:
+    """The built-in model at the default head's resolution: a closed gate removes a new head's random logits."""
+    segmenter = build_segmenter(SegmenterConfig(**SIZE)).eval()
+    segmenter.head.gate.register_forward_hook(lambda _, __, weight: torch.zeros_like(weight))
+    return ObjectFinder(segmenter=segmenter)
+
+
 def with_bars(frames: np.ndarray) -> np.ndarray:
     return np.pad(frames, [(0, 0), (0, 0), (60, 60), (0, 0)][: frames.ndim])
 
@@ -81,7 +88,7 @@ def test_one_training_learns_fixed_and_moving_cameras_and_forgets_no_photograph(
     assert json.loads(Path("model/metrics.json").read_text())[-1]["motion_agreement"] > 0.5
 
     trained = load_object_finder("model")
-    general = ObjectFinder(segmenter=build_segmenter(SegmenterConfig(**SIZE)).eval())
+    general = general_finder()
     scores = {name: overlap(trained, frames[::8], truth[::8]) for name, (frames, truth) in videos.items()}
     assert min(scores.values()) > 0.7, scores
     assert overlap(general, *(each[::8] for each in videos["fixed"])) < 0.5
