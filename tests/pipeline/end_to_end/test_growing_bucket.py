@@ -202,7 +202,8 @@ def test_a_week_of_a_bucket_that_grows(world: World) -> None:
     assert third["units"]["done"] == 0
     asked = {target.partition("?")[0] for _, target in world.requests if "list-type=2" not in target}
     paths = {target.partition(f"/{world.url.removeprefix('s3://')}/")[2] for target in asked}
-    assert {path for path in paths if not ALLOWED.fullmatch(path)} == set()
+    (failure,) = storage.list_files(f"{world.url}/masks/quarantine")  # the summary quotes its reason
+    assert {path for path in paths if not ALLOWED.fullmatch(path)} == {storage.relative(failure, world.url)}
 
     # Thursday: two jobs share the work, and one of them is killed.
     one, other = (world.start("shared", f"part={part}/2", "device=cpu") for part in (1, 2))
