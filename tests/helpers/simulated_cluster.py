@@ -90,6 +90,7 @@ class SimulatedCluster:
         key_values = SimpleNamespace(
             _internal_kv_put=store.__setitem__,
             _internal_kv_get=store.get,
+            _internal_kv_del=store.pop,
             _internal_kv_list=lambda _: map(str.encode, store),
         )
         patch.setattr(shares, "internal_kv", key_values)
@@ -150,6 +151,12 @@ class SimulatedCluster:
         pool_resizing._Installer().before_execution_starts(executor)
         self._executors.append(executor)
         return executor.job
+
+    def shut_down(self, job: SimulatedJob) -> None:
+        """Ends a job and its workers. Its scheduling loop goes on, as a slow one does for a last step."""
+        (executor,) = (each for each in self._executors if each.job is job)
+        job.num_running, job.num_unplaced, job.ready_at_s = 0, 0, []
+        executor._cluster_autoscaler.on_executor_shutdown()
 
     def run(self, seconds: float) -> None:
         """Lets the time pass. The autoscaler decides every ten seconds, and its machines are there at once."""

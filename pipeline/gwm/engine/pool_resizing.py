@@ -9,6 +9,7 @@ import math
 import time
 from collections import deque
 from contextlib import suppress
+from threading import Lock
 from typing import Any
 
 import ray
@@ -62,6 +63,8 @@ class _Resizer(BackpressurePolicy):
         self._wanted_workers = deque([self._size], maxlen=LOOKS_WATCHED)
         self._wanted_cpus = deque[float](maxlen=LOOKS_WATCHED)
         self._looked_s = -math.inf
+        self._lock, self._is_over = Lock(), False
+        """Ray waits only 2 s for its scheduling loop to end, so a last step may run during or after the shutdown."""
         labels = context.execution_options.label_selector or {}
         worker = {"CPU": pool.num_cpus or 1.0} | ({"GPU": pool.num_gpus} if pool.num_gpus else {})
         self._more_workers = MachineRequest(worker, labels)
@@ -78,7 +81,22 @@ class _Resizer(BackpressurePolicy):
         return bool(self._workers.num_tasks_in_flight() < self._size)
 
     def try_trigger_scaling(self) -> None:
-        """Starts the workers that the pool lacks, or ends idle ones. Ray calls this between its steps."""
+        """Resizes the pool, unless the dataset has ended. Ray calls this between its steps."""
+        with self._lock:
+            if not self._is_over:
+                self._resize()
+
+    def on_executor_shutdown(self) -> None:
+        """Gives up the share and the requests for machines."""
+        with self._lock:
+            self._is_over = True
+        self._share.leave()
+        with suppress(Exception):  # the cluster may be gone
+            self._more_workers.withdraw()
+            self._more_cpus.withdraw()
+
+    def _resize(self) -> None:
+        """Starts the workers that the pool lacks, or ends idle ones."""
         if time.monotonic() - self._looked_s >= SECONDS_BETWEEN_LOOKS:
             self._follow_work()
             self._ask_for_machines()
@@ -90,13 +108,6 @@ class _Resizer(BackpressurePolicy):
             # Ray Data only forgets a worker that has not started. Its first call would keep it waiting for a machine.
             for first_call in starting.difference(self._workers.get_pending_actor_refs()):
                 ray.cancel(first_call)
-
-    def on_executor_shutdown(self) -> None:
-        """Gives up the share and the requests for machines."""
-        self._share.leave()
-        with suppress(Exception):  # the cluster may be gone
-            self._more_workers.withdraw()
-            self._more_cpus.withdraw()
 
     def _queued(self, op: Any) -> int:
         """Returns the number of a stage's tasks that wait to be started."""

@@ -145,6 +145,21 @@ def test_a_pool_is_kept_until_its_first_task_comes(cluster: SimulatedCluster) ->
     assert (cluster.machines(), job.num_running) == ({"gpu": 2}, 8)
 
 
+def test_a_job_that_was_shut_down_claims_and_asks_for_nothing_in_a_late_step(
+    cluster: SimulatedCluster,
+) -> None:
+    cluster.add("gpu", 2, limit=2)
+    ended = cluster.start(ON_GPUS, num_tasks=MANY)
+    cluster.run(60)
+    assert cluster.groups
+    cluster.shut_down(ended)
+    cluster.run(2)
+    assert (cluster.groups, ended.current_size()) == ([], 0)
+    following = cluster.start(ON_GPUS, num_tasks=MANY)
+    cluster.run(60)
+    assert following.num_running == 8
+
+
 def test_tasks_are_shared_as_soon_as_the_first_of_a_large_pools_machines_has_joined(
     cluster: SimulatedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
