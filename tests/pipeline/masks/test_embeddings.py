@@ -25,6 +25,7 @@ from gwm.masks.job import stages_of
 from gwm.masks.load_chunk import LoadChunk
 from gwm.masks.segment_images import SegmentImages
 from gwm_model import Prediction, load_segmenter, save_segmenter
+from tests.helpers.exports import exported
 from tests.helpers.pretended_gpu import pretended_gpu
 from tests.helpers.released import LATEST
 from tests.helpers.stages import pass_stages
@@ -112,6 +113,19 @@ def test_the_vectors_are_the_means_of_the_deepest_features_of_the_image_and_of_i
 
     with pytest.raises(gwm.GwmError, match="was made with write_embeddings=true, not false"):
         segment(tiles=tiles, write_embeddings=False)
+
+
+def test_the_parquet_export_keeps_both_vectors(
+    segment: Segment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store_mask(monkeypatch, slice(16, 48), slice(32, 64))
+    (tmp_path / "in/0.png").write_bytes(b"broken")
+    cv2.imwrite(f"{tmp_path}/in/b.png", picture(1))
+    with_masks = segment(chunk_images=2).slice(1)
+    exported("parquet", tmp_path / "table.parquet", masks=f"{tmp_path}/out")
+    table = pq.read_table(tmp_path / "table.parquet").sort_by("source")
+    assert table.drop_columns("gwm_model_sha256").equals(with_masks)
+    assert (len(table), table["image_embedding"].null_count, table["mask_embedding"].null_count) == (2, 0, 0)
 
 
 @pytest.mark.variant
