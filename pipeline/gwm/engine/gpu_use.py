@@ -59,9 +59,8 @@ def _uuid_of(gpu_id: str) -> str | None:
     """
     if not gpu_id.isdecimal():
         return gpu_id
-    cuda: Any = getattr(
-        sys.modules.get("torch"), "cuda", None
-    )  # two threads must not import at the same time
+    # Two threads must not import at the same time.
+    cuda: Any = getattr(sys.modules.get("torch"), "cuda", None)
     if cuda is None or not cuda.is_initialized():
         return None
     visible = os.environ.get("CUDA_VISIBLE_DEVICES", "").replace(" ", "")

@@ -37,9 +37,8 @@ def quality_metrics(output: Dataset, shards: Sequence[ShardEntry]) -> dict[str, 
 
 
 def _qualities_and_areas(output: Dataset, unit: str) -> list[tuple[float, float]]:
-    with suppress(
-        GwmError
-    ):  # a measurement must not end a job, and another job may have just pruned the shard
+    # A measurement must not end a job, and another job may have just pruned the shard.
+    with suppress(GwmError):
         masks = output.read_shard(unit, ["quality", "area_fraction"]).drop_null()
         return [*zip(masks["quality"].to_pylist(), masks["area_fraction"].to_pylist(), strict=True)]
     return []

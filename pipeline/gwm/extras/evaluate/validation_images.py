@@ -139,9 +139,8 @@ class ValidationImages:
     ) -> Validated:
         j = {name: defaultdict[str, list[float]](list) for name in finders}
         likeness, samples = list[float | None](), list[Sample]()
-        gains = defaultdict[tuple[str, str], list[float]](
-            list
-        )  # by sequence and, unless that is a video, by image
+        # By sequence and, unless that is a video, by image.
+        gains = defaultdict[tuple[str, str], list[float]](list)
         for unit in self.planned:
             scored = [ModelScorer(self.config, finder).frames(unit) for finder in finders.values()]
             for number, of_models in enumerate(zip(*scored, strict=True)):
