@@ -93,12 +93,12 @@ def evaluate(config: EvaluateConfig) -> dict[str, Any]:
                 del left[some.frames.sequence, some.frames.names[0]]
                 running.progress.advance(len(some.frames.names), sequence=some.frames.sequence)
             table = score_table(scored, config.protocol)
-            for doubt in doubts(table):
-                say(f"gwm: {doubt}")
             means = protocol_means(table, truth, config.protocol)
             write_scores(running, table, score_metrics(means))
             num_resized = sum(some.num_resized for some in scored)
             scores = score_summary(means, truth) | quality_correlation(table) | counts
+            if warning := " ".join(doubts(table)):
+                scores["warning"] = warning
             summary = running.write_summary({"done": len(scored)}, **scores, resized_masks=num_resized)
         write_evaluate_report(job.config, scored, table, summary, executor=running.executor)
         run.logger.log_result(summary)

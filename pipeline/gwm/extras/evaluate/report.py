@@ -70,6 +70,7 @@ def evaluation_report(
             "gwm": summary["version"],
         },
         headline=(f"{100 * summary['j_mean']:.1f}", f"mean J, per cent, {protocol}"),
+        warning=summary.get("warning", ""),
         samples=samples,
         ranked_by="J",
         scores=score_tables(table, summary),

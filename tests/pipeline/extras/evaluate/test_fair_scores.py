@@ -48,6 +48,15 @@ def test_an_image_without_a_mask_scores_0(tmp_path: Path, capsys: pytest.Capture
     assert "2 of 3 images, such as a, have no mask" in capsys.readouterr().err
 
 
+def test_a_doubt_about_the_ground_truth_is_the_warning_of_the_summary_and_the_report(tmp_path: Path) -> None:
+    truth = write_truth(tmp_path / "truth")
+    assert "warning" not in scored(str(truth / "masks"), truth)
+    masks = write(tmp_path / "pngs", dict.fromkeys(NAMES, 255 * (drawn(BOX) == 0).astype(np.uint8)))
+    summary = scored(str(masks), truth, num_samples=1)
+    assert "would be 100.0 if the masks were inverted" in summary["warning"]
+    assert summary["warning"] in Path(summary["output"], "report.html").read_text()
+
+
 def test_a_video_without_masks_scores_0(tmp_path: Path) -> None:
     for video in ("cat", "pig"):
         truth = write_truth(tmp_path / "truth", f"JPEGImages/480p/{video}", f"Annotations/480p/{video}")
