@@ -226,7 +226,9 @@ def test_a_week_of_a_bucket_that_grows(world: World) -> None:
 
     # Saturday: somebody deletes the manifest.
     storage.delete_folder(f"{world.url}/masks/{FOLDER}")
-    assert world.segment("masks")["units"] == third["units"]
+    rebuilt = world.segment("masks")
+    # Only the locked photograph is tried again, because no checksum shows that it is unchanged.
+    assert (rebuilt["images"], rebuilt["errors"], rebuilt["units"]["done"]) == (1, 1, 1)
     assert world.segment("masks", "prune=true", "device=cpu")["gone"] == 1
     assert world.masks("masks") == masks
 

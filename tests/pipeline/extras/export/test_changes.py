@@ -240,7 +240,7 @@ def test_evaluate_refuses_the_masks_of_replaced_inputs_and_counts_moved_ones_onc
     inputs.change("moved")
     rerun()
     evaluate(replace(config, report=ReportConfig(num_samples=1)))
-    assert (tmp_path / "scores/report.html").exists()
+    assert (tmp_path / "scores/report.html").exists() == (truth != "tracks")  # tracks have only a table
     assert scores() == before
     assert not (tmp_path / "scores/report.html").exists()
 
