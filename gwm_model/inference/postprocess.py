@@ -37,6 +37,11 @@ POSSIBLE = 0.2
 """The probability above which it counts a pixel as possibly part of the object."""
 NEAR_WINDOW_CELLS = 9
 """A cell is near a region of interest if a square of this width around it touches the region."""
+SMALL_OBJECT_SHARE = 0.12
+"""Tiles add an object to the mask only if its box's side is below this share of the image's, or about three patches.
+
+The foreground has larger objects already, and in new scenes the instance head also finds large things of other kinds.
+The value was chosen on the pair `people` of infra/benchmarks/new_scenes.py, whose J falls by 7 without a limit."""
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -166,7 +171,7 @@ def _foreground_prediction(
 
     instances = _decode_instances(output, request, config, device)
     if instances and output.tiles > 1:
-        _paint_confident_objects(probability, instances)  # the mask gains the small objects of the tiles
+        _paint_small_objects(probability, instances)
         refined = probability
     if instances:
         instances = [instance for instance in instances if instance.confidence >= request.min_confidence]
@@ -201,10 +206,11 @@ def _decode_instances(
     return output.raw_objects.decode(request)
 
 
-def _paint_confident_objects(probability: Float[np.ndarray, "H W"], instances: Sequence[Instance]) -> None:
-    """Sets the probability to 1, in place, on the objects that have at least MIN_CONFIDENCE."""
+def _paint_small_objects(probability: Float[np.ndarray, "H W"], instances: Sequence[Instance]) -> None:
+    """Sets the probability to 1, in place, on the small objects that have at least MIN_CONFIDENCE."""
+    max_box_area = SMALL_OBJECT_SHARE**2 * probability.size
     for instance in instances:
-        if instance.confidence >= MIN_CONFIDENCE:
+        if instance.confidence >= MIN_CONFIDENCE and instance.mask.size < max_box_area:
             probability[instance.place][instance.mask] = 1.0
 
 

@@ -143,6 +143,13 @@ def test_what_only_tiles_find_joins_the_mask_and_the_object_score() -> None:
     assert predicted(0 * objects, perfect_cells(0 * objects), tiles=2).object_score == pytest.approx(0.4)
 
 
+def test_tiles_add_no_large_object_to_the_mask() -> None:
+    objects = scene((640, 360, 25, 25), (250, 400, 120, 120))
+    found = predicted(objects, perfect_cells(objects), tiles=2)
+    assert_same_objects(found, objects, 0.75)
+    assert iou(found.mask, objects == 1) > 0.75
+
+
 def test_a_large_object_stays_whole_beside_the_small_ones_of_tiles() -> None:
     objects = scene((640, 360, 420, 260), (90, 80, 15, 15))
     found = predicted(objects, perfect_cells(objects, (0.5, 0)), tiles=4)
