@@ -38,9 +38,9 @@ def released(kind: str) -> list[Any]:
 
 
 def assert_flow_is_the_frame_readers(url: str) -> None:
-    flow = gwm.open_flow_dataset(url)
+    flow = gwm.open_flow_dataset(url, allow_unfinished=True)
     reader = gwm.FrameReader(flow)
-    rows = gwm.read_flow(url)
+    rows = gwm.read_flow(url, allow_unfinished=True)
     by_frame = {(row["video"], row["frame_index"]): row for row in rows.take_all()}
     assert rows.count() == len(by_frame) == flow.num_frames
     for frame_id in range(flow.num_frames):
@@ -67,12 +67,13 @@ def assert_masks_are_the_shards(url: str) -> None:
     expected = in_order(
         [row for entry in output.entries() for row in output.read_shard(entry.unit).to_pylist()]
     )
-    rows = gwm.read_masks(url)
+    rows = gwm.read_masks(url, allow_unfinished=True)
     assert rows.count() == len(expected)
     tables = rows.iter_batches(batch_format="pyarrow")
     assert in_order([row for table in tables for row in table.to_pylist()]) == expected
 
-    for row, stored in zip(in_order(gwm.read_masks(url, arrays=True).take_all()), expected, strict=True):
+    with_arrays = gwm.read_masks(url, arrays=True, allow_unfinished=True).take_all()
+    for row, stored in zip(in_order(with_arrays), expected, strict=True):
         if stored["mask_rle"] is None:
             assert row["mask"].size == 0
             continue

@@ -187,7 +187,12 @@ class Changes(RuleBasedStateMachine):
             assert not is_current, f"{sorted(found)} are not {sorted(wanted)}"
             assert remedy in answer.words
         if answer.code != 1:
-            of_one_image = (found.keys() & wanted.keys()) - {"train.txt", "val.txt"}  # these list all images
+            of_all_images = {
+                "train.txt",
+                "val.txt",
+                "data.yaml",
+            }  # the last names the splits that have images
+            of_one_image = (found.keys() & wanted.keys()) - of_all_images
             assert not [each for each in of_one_image if found[each] != wanted[each]]
 
     def teardown(self) -> None:
