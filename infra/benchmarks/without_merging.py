@@ -1,6 +1,6 @@
 """Runs a command of gwm with the union of all regions but the background in place of the default head's merging.
 
-    python infra/benchmarks/without_merging.py evaluate MODEL DATA output=SCORES
+Usage: python infra/benchmarks/without_merging.py evaluate MODEL DATA output=SCORES
 """
 
 import sys
