@@ -25,6 +25,7 @@ def adapt(config: AdaptConfig) -> dict[str, Any]:
     """Trains a segmenter on `images` and returns the summary. A rerun leaves a finished model unchanged."""
     if config.classes and not config.examples:
         say("gwm: classes has no effect without examples=.")
+    ownership.check_output(config.output, ADAPTATION)
     plan = plan_learning(config)
     job = plan.job
     if plan.is_finished:

@@ -19,6 +19,7 @@ from gwm.extras.adapt.example_images import ExampleSearch, InputSearch, read_exa
 from gwm.extras.adapt.examples import BoxedExamples, read_boxed_examples
 from gwm.extras.adapt.layout import ADAPTATION
 from gwm.flow.estimate_flow import load_estimator
+from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.model import (
     Model,
@@ -139,6 +140,7 @@ def check_rerun(config: AdaptConfig, sources: Iterable[Source]) -> None:
 
     It writes nothing.
     """
+    ownership.check_output(config.output, ADAPTATION)
     first = [*islice(sources, READ_AT_ONCE)]
     job, _ = open_job(config, read_examples(config).digest, first)
     job.check_output(unknown=["images"] * follow_inputs(job.output.url, config.images, first, writes=False))
@@ -167,7 +169,10 @@ def say_if_outdated(config: AdaptConfig | DistillConfig, sources: Iterable[Sourc
 def open_job(
     config: AdaptConfig, examples_sha256: str | None, sources: Sequence[Source]
 ) -> tuple[Job[AdaptConfig], ObjectiveConfig]:
-    """Returns the job with its starting model, and the objective that this model was trained with."""
+    """Returns the job with its starting model, and the objective that this model was trained with.
+
+    The caller checks that no file is in the way, because `gwm segment` may write there before this job has begun.
+    """
     config = replace(config, output=storage.absolute(config.output), images=storage.absolute(config.images))
     config = replace(config, examples=config.examples and storage.absolute(config.examples))
     start, objective = None, ObjectiveConfig()
@@ -186,7 +191,7 @@ def open_job(
     contents = {key: value for key, value in options.items() if (key, value) not in NEUTRAL.items()}
     contents["model_sha256"] = None if start is None else start.sha256
     contents |= {"examples_sha256": examples_sha256} if examples_sha256 else {}
-    job = resolve("adapt", config, existing, contents, layout=ADAPTATION, model=start, sources=sources)
+    job = resolve("adapt", config, existing, contents, model=start, sources=sources)
     check_job_precision(job)
     return job.without("precision"), objective  # stills are fitted in one go, so precisions never mix
 

@@ -9,6 +9,7 @@ from gwm.config import FrameSelection, SegmentConfig
 from gwm.engine.run import Run
 from gwm.engine.workload import Workload
 from gwm.extras.adapt.examples import SIDE_PX, BoxedExamples, fit_instance_head, without_examples
+from gwm.extras.adapt.layout import ADAPTATION
 from gwm.extras.adapt.plan import check_takes_boxes, inputs_of, open_job
 from gwm.extras.distill.copies import REFERENCES, SAMPLE, CopySample
 from gwm.extras.distill.corrections import CorrectedImage, Obstacle
@@ -135,6 +136,7 @@ def obtain_teacher(run: Run, plan: DistillPlan, examples: BoxedExamples | None) 
         return teacher
     if examples is None:
         raise ValueError("without examples, the teacher is given or trained first")
+    ownership.check_output(plan.teacher_url, ADAPTATION)
     job, _ = open_job(plan.fit_config(), plan.labels.digest, plan.first_inputs)
     check_takes_boxes(job)
     ownership.mark_nested(job.output.url)

@@ -123,7 +123,6 @@ def test_clips_share_a_student_with_later_ones_until_the_last_is_pruned(capsys):
     assert not students()
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("barely_trained")
 def test_an_interruption_and_more_threads_change_no_byte(monkeypatch):
     monkeypatch.setattr("joblib.cpu_count", lambda **_: 1)
