@@ -34,8 +34,8 @@ FLOW_NETWORKS = {
     "raft_large": Choice(description="RAFT"),
     "raft_small": Choice(description="the small RAFT", options=["estimate_flow.estimator=raft_small"]),
     "dis": Choice(
-        description="DIS at 240 px",
-        options=["estimate_flow.estimator=dis", "decode.short_side_px=240"],
+        description="DIS at 360 px",
+        options=["estimate_flow.estimator=dis", "decode.short_side_px=360"],
         warning="RAFT's weights could not be downloaded, so the flow is that of DIS, which gives worse masks. For "
         f"RAFT, name a copy of its weights in {RAFT_VARIABLE}, and give another --output.",
     ),

@@ -101,7 +101,7 @@ def test_a_failing_download_is_not_tried_again_and_dis_takes_over(
     monkeypatch.setattr(weights, "RETRY_WAITS_S", (3600,))
     assert flow_choice(f"{tmp_path}/flow", are_rendered=True).options[:2] == [
         "estimate_flow.estimator=dis",
-        "decode.short_side_px=240",
+        "decode.short_side_px=360",
     ]
     assert "RAFT's weights could not be downloaded" in capsys.readouterr().err
     assert not [*(tmp_path / "hub/checkpoints").iterdir()]
