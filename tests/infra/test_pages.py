@@ -98,7 +98,7 @@ def test_the_options_that_pages_show_exist() -> None:
 def test_shared_options_are_taken_by_the_commands_that_the_page_names_and_no_others() -> None:
     page = (PROJECT / "conf" / "README.md").read_text()
     rows = re.findall(r"^\| `(\S+=\S+)` \| (segment, [\w, ]+) \|", page, re.MULTILINE)
-    stages = re.findall(r"`(\w+)`", page.partition("\nSTAGE is")[2].partition("\n")[0])
+    stages = re.findall(r"`(\w+)`", page.partition("\nSTAGE is")[2].partition("\n\n")[0])
     assert len(rows) >= 4
     for option, named in rows:
         words = {option.replace("STAGE", stage) for stage in stages}
