@@ -88,8 +88,6 @@ def evaluate_objects(config: EvaluateConfig, truth: ObjectTruth) -> dict[str, An
             values |= {name: sum(row[name] for row in rows) for name in COUNTS}
             values |= classes.summary(scores) | counts
             values["f1_confidence"], warning = _about_confidences(config, compared)
-            if warning:
-                say(f"gwm: {warning}")
             if warnings := [*filter(None, [paired.doubt, classes.warning, warning])]:
                 values["warning"] = " ".join(warnings)
             summary = running.write_summary({"done": len(done)}, **values)
