@@ -5,8 +5,9 @@ its pixels that have `no_data`.
 
 Stacks are read page by page, and what a file leaves open is decided once for all its frames:
 
-- Several series or further axes, such as stage positions, are one video, with the series one after another. Each file
-  of a multi-file OME set is read by itself.
+- The stacks of an OME file are its stage positions, as is an axis P, R or M beside time. Each is a video of its own.
+  Other series and further axes are one video, with the series one after another, because tifffile stores a video so
+  that is written in pieces. Each file of a multi-file OME set is read by itself.
 - Two channels become magenta and green, three red, green and blue, and more get ImageJ's default colours.
 - A file with no other axis than channels is a video if they are more than seven or in colour, because tifffile labels
   plain stacks so. Composites of ImageJ stay one image, as do OME files that describe their channels or come from

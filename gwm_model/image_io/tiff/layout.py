@@ -6,6 +6,7 @@ The slices of a time point are projected. Any other axis makes frames, as do the
 import json
 import math
 import re
+from collections import defaultdict
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, replace
 from enum import IntEnum, auto
@@ -46,6 +47,8 @@ FORMATS_WITH_AXES = ("ome", "shaped", "stk", "fluoview", "scanimage", "qpi", "sc
 """tifffile's names of the formats whose axes it finds. ImageJ's are read here, also in files that are cut off."""
 CHANNEL_AXES = "CSE"
 """tifffile's codes for channels, the samples of a pixel, and wavelengths."""
+POSITION_AXES = "PRM"
+"""The codes that writers give to stage positions, regions and the tiles of a mosaic."""
 SEQUENCE_AXIS = "I"
 """tifffile's second code for an axis without a name."""
 DESCRIBED_CHANNEL = re.compile(r"<(\w+:)?Channel\s[^>]*\b(Name|Fluor|Color|\w+Wavelength)=")
@@ -54,14 +57,15 @@ OTHER_CREATOR = re.compile(r"""\sCreator=["'](?!tifffile)""")
 """Matches OME's XML if it names a writer that, unlike tifffile, always knows its axes."""
 BANDS_LAST = re.compile(r'"axes": "\w*YX\w"')
 """Matches tifffile's description of an array that has an axis behind its rows and columns."""
+WITH_POSITIONS = re.compile(rf'"axes": "[A-Z]*[{POSITION_AXES}]')
+"""Matches tifffile's description of an array that has one of POSITION_AXES."""
+OME_IMAGE = re.compile(r"<(?:\w+:)?Image\s")
 
 OTHER_SIZES_NOTE = (
     "of a TIFF with images of several sizes or kinds, such as a slide with its label, only those like its main "
     "image are read: the one with the most pixels, or the first of about equal ones"
 )
-SERIES_NOTE = (
-    "the series of a TIFF, such as stage positions, are read one after another as the frames of one video"
-)
+SERIES_NOTE = "the series of a TIFF are read one after another as the frames of one video"
 MISSING_PLANES_NOTE = (
     "a TIFF describes more planes than it has, as in a set of several files; each file is read by itself, and "
     "incomplete frames are left out"
@@ -107,6 +111,10 @@ class TiffLayout:
     """Clauses for the user that say how the axes were read. They name no file, so each is shown once."""
     is_page_by_page: bool = True
     """Whether frame n is simply the file's n-th image, so that no axis made a difference."""
+    positions: Sequence["TiffLayout"] = ()
+    """The same frames by stage position, if there are several."""
+    series: int = 0
+    """The index of the series whose times apply."""
 
 
 class _Role(IntEnum):
@@ -141,6 +149,12 @@ def may_have_rows_as_pages(tiff: TiffFile) -> bool:
     """Whether the first page suggests that the pages, however many they are, make only one image."""
     first = tiff.pages.first
     return may_be_row(first) or BANDS_LAST.search(first.shaped_description or "") is not None
+
+
+def may_have_positions(tiff: TiffFile) -> bool:
+    """Whether the first page describes several stage positions. Only then may the layout have `positions`."""
+    has_axis = WITH_POSITIONS.search(tiff.pages.first.shaped_description or "") is not None
+    return has_axis or len(OME_IMAGE.findall(tiff.ome_metadata or "")) > 1
 
 
 def _has_series(tiff: TiffFile) -> bool:
@@ -231,7 +245,11 @@ def _of_series(tiff: TiffFile, given_axes: str | None) -> TiffLayout | None:
     if not main or (main[0].kind not in FORMATS_WITH_AXES and main[0].keyframe.imagedepth == 1):
         return None
     has_doubtful_channels = _has_doubtful_channels(tiff)
-    layouts = [_of_one_series(series, given_axes, has_doubtful_channels) for series in main]
+    layouts = [
+        replace(_of_one_series(series, given_axes, has_doubtful_channels), series=number)
+        for number, series in enumerate(tiff.series)
+        if not series.keyframe.is_reduced and _kind_of(series) == kind
+    ]
     frames = [frame for layout in layouts for frame in layout.frames]
     notes = [*dict.fromkeys(note for layout in layouts for note in layout.notes)]
     is_cut_off = any(layout.is_cut_off for layout in layouts)
@@ -243,8 +261,15 @@ def _of_series(tiff: TiffFile, given_axes: str | None) -> TiffLayout | None:
         return None  # the description may have been copied from a single image into a stack
     places = [(frame[0][0].directory, frame[0][0].repeat) for frame in frames]
     is_page_by_page = all(layout.is_page_by_page for layout in layouts) and places == sorted(places)
+    stacks = [layout for layout in layouts if layout.frames]
+    are_positions = main[0].kind == "ome" and len(stacks) > 1 and len(frames) > len(stacks)
     return replace(
-        layouts[0], frames=frames, is_cut_off=is_cut_off, notes=notes, is_page_by_page=is_page_by_page
+        layouts[0],
+        frames=frames,
+        is_cut_off=is_cut_off,
+        notes=notes,
+        is_page_by_page=is_page_by_page,
+        positions=stacks if are_positions else [each for layout in layouts for each in layout.positions],
     )
 
 
@@ -361,7 +386,24 @@ def _arranged(
     ]
     has_whole_pages = all(plane is None or plane.part is None for plane in planes)
     is_page_by_page = has_whole_pages and np.array_equal(table, np.arange(len(table)).reshape(-1, 1, 1))
-    return TiffLayout(frames=frames, is_cut_off=is_cut_off, notes=notes, is_page_by_page=is_page_by_page)
+    layout = TiffLayout(frames=frames, is_cut_off=is_cut_off, notes=notes, is_page_by_page=is_page_by_page)
+    return replace(layout, positions=_positions(layout, axes, roles, table[:, 0, 0])) if has_time else layout
+
+
+def _positions(
+    layout: TiffLayout, axes: Sequence[Axis], roles: Sequence[_Role], first_planes: npt.NDArray[np.int64]
+) -> list[TiffLayout]:
+    """Divides the frames of an array by its POSITION_AXES. `first_planes` has the number of each one's first plane."""
+    along = [at for at, axis in enumerate(axes) if axis.code in POSITION_AXES]
+    if not along:
+        return []
+    steps = [math.prod(axis.length for axis in axes[at + 1 :]) for at in range(len(axes))]
+    by_position = defaultdict[tuple[int, ...], list[Frame]](list)
+    for frame, plane in zip(layout.frames, first_planes.tolist(), strict=True):
+        by_position[tuple(plane // steps[at] % axes[at].length for at in along)].append(frame)
+    untrue = _axis_notes([axes[at] for at in along], [roles[at] for at in along])
+    notes = [note for note in layout.notes if note not in untrue]
+    return [replace(layout, frames=frames, notes=notes) for frames in by_position.values()]
 
 
 def _role_of(axis: Axis, *, has_time: bool, is_coloured: bool) -> _Role:

@@ -38,10 +38,17 @@ class TiffReader:
             self._tiff = self._stream.open_tiff()
         self._frames = TiffFrameReader(self._tiff, max_pixels)
 
-    def layout(self, axes: str | None = None) -> TiffLayout:
-        """Finds all frames, by the file's axes or by these. It may read every page's tags, and decode a few frames."""
+    def layout(self, axes: str | None = None, position: int | None = None) -> TiffLayout:
+        """Finds all frames, or those of a stage position, by the file's axes or by these.
+
+        It may read every page's tags, and decode a few frames.
+        """
         with self._stream.parsing():
             layout = read_layout(self._tiff, axes)
+        if position is not None:
+            if position >= len(layout.positions):
+                raise TiffError(f"it has no position {position + 1}")
+            layout = layout.positions[position]
         verdict = None if layout.are_axes_given and SAMPLES in layout.axes else self._judge_opacity(layout)
         if verdict is None or verdict.is_certain:
             return layout
@@ -56,10 +63,10 @@ class TiffReader:
         with self._stream.parsing():
             return num_imagej_frames(self._tiff)
 
-    def times_s(self, num_frames: int) -> Seconds | None:
+    def times_s(self, num_frames: int, series: int = 0) -> Seconds | None:
         """Returns the times that the file states for the frames of `layout`, from 0 on; None if it states none."""
         with self._stream.parsing():
-            return stated_times_s(self._tiff, num_frames)
+            return stated_times_s(self._tiff, num_frames, series)
 
     def read(self, frame: Frame) -> TiffFrame:
         """Decodes a frame of `layout`, which another process may have found."""

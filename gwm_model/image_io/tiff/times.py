@@ -1,6 +1,7 @@
 """Reads the times of a stack's frames from the metadata of OME or ImageJ."""
 
 from contextlib import suppress
+from functools import partial
 from xml.etree import ElementTree as ET
 
 import numpy as np
@@ -23,13 +24,14 @@ SHORTEST_STEP_S, LONGEST_STEP_S = 1e-8, 1e8
 """The plausible times from one frame to the next. Writers that do not know the time state 0."""
 
 
-def stated_times_s(tiff: TiffFile, num_frames: int) -> Seconds | None:
-    """Returns the time of each frame since the first; None if the file states no plausible ones.
+def stated_times_s(tiff: TiffFile, num_frames: int, series: int = 0) -> Seconds | None:
+    """Returns the time of each frame of a series since its first; None if the file states no plausible ones.
 
     The times that OME records for its planes come first, then its interval, and then that of ImageJ.
     """
-    for read in (_of_ome_planes, _of_ome_interval, _of_imagej_interval):
-        with suppress(KeyError, ValueError, ET.ParseError):
+    of_ome = (partial(read, series=series) for read in (_of_ome_planes, _of_ome_interval))
+    for read in (*of_ome, _of_imagej_interval):
+        with suppress(LookupError, ValueError, ET.ParseError):
             times_s = read(tiff, num_frames)
             steps_s = np.diff(times_s)
             if np.all((steps_s >= SHORTEST_STEP_S) & (steps_s <= LONGEST_STEP_S)):
@@ -37,18 +39,18 @@ def stated_times_s(tiff: TiffFile, num_frames: int) -> Seconds | None:
     return None
 
 
-def _of_ome_planes(tiff: TiffFile, num_frames: int) -> Seconds:
+def _of_ome_planes(tiff: TiffFile, num_frames: int, series: int) -> Seconds:
     """Returns when the first plane of each time point was recorded. A file that is cut off has the first ones."""
     times_s: dict[int, float] = {}
-    for plane in _ome_pixels(tiff).iterfind("{*}Plane[@DeltaT]"):
+    for plane in _ome_pixels(tiff, series).iterfind("{*}Plane[@DeltaT]"):
         time_s = _seconds(plane.attrib["DeltaT"], plane.get("DeltaTUnit", "s"))
         point = int(plane.attrib["TheT"])
         times_s[point] = min(time_s, times_s.get(point, time_s))
     return np.array([times_s[point] for point in range(num_frames)])
 
 
-def _of_ome_interval(tiff: TiffFile, num_frames: int) -> Seconds:
-    stated = _ome_pixels(tiff).attrib
+def _of_ome_interval(tiff: TiffFile, num_frames: int, series: int) -> Seconds:
+    stated = _ome_pixels(tiff, series).attrib
     return _steady(num_frames, _seconds(stated["TimeIncrement"], stated.get("TimeIncrementUnit", "s")))
 
 
@@ -62,13 +64,10 @@ def _steady(num_frames: int, interval_s: float) -> Seconds:
     return np.arange(num_frames, dtype=np.float64) * interval_s
 
 
-def _ome_pixels(tiff: TiffFile) -> ET.Element:
-    """Returns OME's description of the first series. Raises ParseError or KeyError if there is none."""
+def _ome_pixels(tiff: TiffFile, series: int) -> ET.Element:
+    """Returns OME's description of a series. Raises ParseError or IndexError if there is none."""
     root = ET.fromstring(tiff.ome_metadata or "")  # noqa: S314  tifffile has parsed it in the same way
-    pixels = root.find("{*}Image/{*}Pixels")
-    if pixels is None:
-        raise KeyError("Pixels")
-    return pixels
+    return root.findall("{*}Image/{*}Pixels")[series]
 
 
 def _seconds(value: str | float, unit: object) -> float:

@@ -21,6 +21,7 @@ from yaml.reader import ReaderError
 from gwm.common.console import DISTRIBUTION, printable
 from gwm.common.errors import GwmError
 from gwm.common.limits import MAX_CONFIG_BYTES, MAX_CONFIG_DEPTH, size_in_words
+from gwm.common.text import text_of, why_unreadable
 from gwm_model.errors import first_line
 
 EXTENDS = "extends"
@@ -83,7 +84,7 @@ def _cause(error: Exception) -> str:
     """Returns why a file could not be read, as the end of a sentence."""
     match error:
         case ReaderError():
-            return "save it as UTF-8 text"
+            return "it has a character that YAML does not allow"
         case RecursionError():
             return TOO_DEEP
         case MarkedYAMLError():
@@ -97,7 +98,10 @@ def _read_yaml(path: str) -> Any:
         content = file.read(MAX_CONFIG_BYTES + 1)
     if len(content) > MAX_CONFIG_BYTES:
         raise ValueError(TOO_LARGE)
-    document = yaml.compose(content, yaml.BaseLoader)
+    text = text_of(content)
+    if reason := why_unreadable(text):
+        raise ValueError(reason)
+    document = yaml.compose(text, yaml.BaseLoader)
     return document and _Expansion().value_of(document)
 
 

@@ -36,6 +36,7 @@ from gwm.formats.flow_folders import ExportedFlow, files_stamp, record_stamp
 from gwm.formats.manifest import ShardEntry
 from gwm.inputs.files import with_size
 from gwm.inputs.kinds import Source
+from gwm.inputs.positions import joined_as_begun
 from gwm.media.ffmpeg.index import VideoIndex
 from gwm.media.frames import all_frames
 from gwm.media.runs import Numbers, keyframes_before
@@ -103,7 +104,7 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
         """Returns a plan for each video in an archive, after that of a failure if the archive is damaged."""
         frames = frames_as_begun(begun, self._config.frames)
         contents, plans = opened(self.name(), whole, archive, self._config.decode, frames=frames)
-        for member in contents.members:
+        for member in joined_as_begun(archive, contents.members, {entry.source for entry in begun}):
             if member.kind != "image":
                 video = Unit(unit=self._unit_id(member, "video"), source=member.name)
                 plans.append(attempted(self.name(), video, partial(self._plan_video, member)))

@@ -3,6 +3,7 @@
 import gzip
 import json
 import lzma
+import os
 import posixpath
 import re
 import tarfile
@@ -18,9 +19,12 @@ from typing import IO, BinaryIO, NamedTuple, cast
 from gwm.common.console import printable
 from gwm.common.errors import UnitError
 from gwm.common.limits import MAX_SIDECAR_BYTES, size_in_words
-from gwm.inputs.columns import kept
+from gwm.common.text import NOT_TEXT, text_of
+from gwm.inputs.columns import is_unreadable, kept
 from gwm.inputs.headings import cells_named
 from gwm.inputs.kinds import ARCHIVE_SUFFIXES, KINDS, METADATA_NAMES, SIDE_FILES, Columns, Kind, suffix_of
+from gwm.inputs.positions import without_position
+from gwm.inputs.repeats import without_row
 
 BROKEN = (tarfile.TarError, zipfile.BadZipFile, gzip.BadGzipFile, zlib.error, lzma.LZMAError, EOFError)
 """The exceptions that the standard library raises for a damaged archive."""
@@ -49,6 +53,8 @@ class ArchiveEntry(NamedTuple):
     kind: Kind
     key: str | None
     columns: Columns = ()
+    fault: str = ""
+    """Why one of its sidecar files cannot be read."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -74,6 +80,12 @@ def clean_name(name: str) -> str:
     """Sanitises a member's name into a path that stays inside its archive: `../a.jpg` becomes `__/a.jpg`."""
     parts = (part for part in name.replace("\\", "/").split("/") if part not in ("", "."))
     return printable("/".join("__" if part == ".." else part for part in parts))
+
+
+def _is_named(name: str, member: str) -> bool:
+    """Whether an input of this name was made from the archive's member of that name."""
+    spellings = name, without_row(name), without_position(without_row(name))
+    return any(each.endswith(clean_name(member)) for each in spellings)
 
 
 def split_field(name: str) -> tuple[str, str]:
@@ -157,12 +169,19 @@ def _in_words(endings: Collection[str]) -> str:
     return " or ".join(sorted(endings)[:FIELDS_NAMED]) + " or others" * (len(endings) > FIELDS_NAMED)
 
 
+class _Sidecar(NamedTuple):
+    """The `keep_columns` in a file beside an image, or why they cannot be read."""
+
+    values: Mapping[str, object]
+    fault: str = ""
+
+
 class _Samples:
     """Collects an archive's images and videos, and the `keep_columns` values in their sidecar files, such as JSON."""
 
     def __init__(self, keep: Sequence[str], *, keys_are_stems: bool) -> None:
         self._keep, self._keys_are_stems = keep, keys_are_stems
-        self._fields: dict[str, dict[str, list[dict[str, object]]]] = {}
+        self._fields: dict[str, dict[str, list[_Sidecar]]] = {}
         """The values by the sample or stem that they describe, then by sidecar file, of which a name may recur."""
         self.metadata: dict[str, int] = {}
         self.found: list[tuple[ArchiveEntry, str]] = []
@@ -173,7 +192,7 @@ class _Samples:
     @property
     def lacks_columns(self) -> bool:
         """Whether `keep_columns` are wanted, and no file so far has any."""
-        values = (each for files in self._fields.values() for own in files.values() for each in own)
+        values = (each.values for files in self._fields.values() for own in files.values() for each in own)
         return bool(self._keep) and not self.metadata and not any(values)
 
     def add(
@@ -201,25 +220,25 @@ class _Samples:
         if self._keep and (suffix == ".json" or field_name in self._keep):
             owner = sample if field_name == ending else stem
             try:
-                values = self._read(opened, size_bytes, field_name, is_json=suffix == ".json")
-            except (UnitError, ValueError, RecursionError, *BROKEN):
-                values = {}
-                self.notes[
-                    f"gwm: some {suffix} files in archives are damaged, not in UTF-8 or over "
-                    f"{size_in_words(MAX_SIDECAR_BYTES)}, so their keep_columns are empty."
-                ] = None
-            self._fields.setdefault(owner, {}).setdefault(name, []).append(values)
+                sidecar = _Sidecar(self._read(opened, size_bytes, field_name, is_json=suffix == ".json"))
+            except UnitError as error:
+                sidecar = _Sidecar({}, f"{name} cannot be read: {error}")
+            except (ValueError, RecursionError, *BROKEN):
+                sidecar = _Sidecar({}, f"{name} cannot be read: it is damaged")
+            self._fields.setdefault(owner, {}).setdefault(name, []).append(sidecar)
         return None
 
     def _read(
         self, opened: Callable[[], IO[bytes]], size_bytes: int, name: str, *, is_json: bool
     ) -> dict[str, object]:
         if size_bytes > MAX_SIDECAR_BYTES:
-            raise ValueError(size_bytes)
-        text = opened().read(size_bytes).decode("utf-8-sig")
+            raise UnitError(f"it is larger than {size_in_words(MAX_SIDECAR_BYTES)}")
+        text = text_of(opened().read(size_bytes))
         fields = json.loads(text) if is_json else {}
-        fields = {**(fields if isinstance(fields, dict) else {}), name: text}
-        return cells_named(self._keep, fields)
+        values = cells_named(self._keep, {**(fields if isinstance(fields, dict) else {}), name: text})
+        if any(map(is_unreadable, values.values())):
+            raise UnitError(f"it {NOT_TEXT}")
+        return values
 
     def entries(self) -> list[ArchiveEntry]:
         """Returns the images and videos, with metadata from their own sidecar files or their WebDataset sample.
@@ -230,7 +249,7 @@ class _Samples:
         plain = {sample for entry, sample in self.found if posixpath.splitext(entry.name)[0] == sample}
         in_all, seen = Counter(entry.name for entry, _ in self.found), Counter[str]()
 
-        def columns(entry: ArchiveEntry, sample: str) -> Columns:
+        def described(entry: ArchiveEntry, sample: str) -> ArchiveEntry:
             stem = posixpath.splitext(entry.name)[0]
             is_other = sample in plain and (
                 stem in self.described or NUMBERED.search(split_field(entry.name)[1])
@@ -239,10 +258,12 @@ class _Samples:
             seen[entry.name] += 1
             number, is_last = seen[entry.name], seen[entry.name] == in_all[entry.name]
             sidecars = (own for each in owners for own in self._fields.get(each, {}).values())
-            chosen = (own[-1] if is_last else own[:number][-1] for own in sidecars)
-            return kept({name: value for each in chosen for name, value in each.items()}, self._keep)
+            chosen = [own[-1] if is_last else own[:number][-1] for own in sidecars]
+            values = {name: value for each in chosen for name, value in each.values.items()}
+            fault = next((each.fault for each in chosen if each.fault), "")
+            return entry._replace(columns=kept(values, self._keep), fault=fault)
 
-        return [entry._replace(columns=columns(entry, sample)) for entry, sample in self.found]
+        return [described(entry, sample) for entry, sample in self.found]
 
 
 class TarReader:
@@ -319,7 +340,7 @@ class TarReader:
         self._file.seek(position)
         tar = tarfile.TarFile(fileobj=self._file)
         member = tar.next()
-        if member is None or not name.endswith(clean_name(member.name)):
+        if member is None or not _is_named(name, member.name):
             raise UnitError("its archive has changed")
         if member.islnk() and not self._files:
             with suppress(*BROKEN):  # what lies before the damage will do
@@ -347,6 +368,23 @@ def _open_in_tar(tar: tarfile.TarFile, member: tarfile.TarInfo) -> IO[bytes]:
     return cast("IO[bytes]", tar.extractfile(member))
 
 
+class PositionsReader:
+    """Opens a TIFF with several stage positions as an archive whose only member is that file, without a name."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        self._file = file
+
+    def index(self, keep: Sequence[str], at_most: int | None, tar_field: str | None) -> Index:  # noqa: ARG002
+        """Lists the file, which `read_contents` divides like any TIFF in an archive."""
+        return Index(entries=[ArchiveEntry(0, "", "video", None)])
+
+    def open(self, position: int, name: str) -> tuple[IO[bytes], int]:  # noqa: ARG002
+        """Returns the file and its size, for any of its positions."""
+        size_bytes = self._file.seek(0, os.SEEK_END)
+        self._file.seek(0)
+        return self._file, size_bytes
+
+
 class ZipReader:
     """Lists and opens the members of a zip file."""
 
@@ -366,7 +404,7 @@ class ZipReader:
     def open(self, position: int, name: str) -> tuple[IO[bytes], int]:
         """Returns an open member and its size, which bounds decompression. Raises UnitError if it has another name."""
         members = self._zip.infolist()
-        if position >= len(members) or not name.endswith(clean_name(members[position].filename)):
+        if position >= len(members) or not _is_named(name, members[position].filename):
             raise UnitError("its archive has changed")
         return self._open(members[position]), members[position].file_size
 

@@ -1,31 +1,72 @@
-"""Parses list rows that select clips of a video, by a `clips` column as in video2dataset, or by start and end."""
+"""Parses list rows that select clips of a video, by a `clips` column as in video2dataset, or by a start and an end."""
 
 import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import islice
+from functools import lru_cache
+from itertools import islice, product
+from typing import Literal, NamedTuple
 
 from gwm.common.console import printable, say_once
 from gwm.common.errors import GwmError
 from gwm.common.limits import MAX_ROW_CLIPS
+from gwm.inputs.file_column import names_a_file
 from gwm.inputs.headings import cells_named, heading_for
-from gwm.inputs.kinds import VIDEO_SUFFIXES, Source, suffix_of
+from gwm.inputs.kinds import VIDEO_SUFFIXES, FrameSpan, Source, Span, suffix_of
 from gwm.inputs.layouts import FRAMES_SUFFIX
+from gwm.inputs.repeats import without_row
+
+Unit = Literal["seconds", "milliseconds", "frames"]
+Role = Literal["start", "end", "last", "duration"]
+"""What a column says of a clip. Its `last` frame belongs to it, and its `end` does not."""
 
 WHOLE_VIDEOS = "none"
 """The value of decode.clip_column that ignores clip columns and reads whole videos."""
 CLIPS = "clips"
-PAIRS = (
-    *((f"start{unit}", f"end{unit}") for unit in ("", "_s", "_time", "_sec", "_seconds", "_timestamp")),
-    ("time_start", "time_end"),
+ROLES: Mapping[str, Role] = {
+    "start": "start",
+    "begin": "start",
+    "end": "end",
+    "stop": "end",
+    "duration": "duration",
+    "length": "duration",
+}
+SPELLINGS: Mapping[Unit, Sequence[str]] = {
+    "seconds": (
+        *("{}", "{}_s", "{}_time", "{}_sec", "{}_seconds", "{}_timestamp", "time_{}"),
+        *("{}_secs", "{}_time_s", "{}_time_sec", "{}_time_seconds", "timestamp_{}", "clip_{}", "segment_{}"),
+    ),
+    "milliseconds": ("{}_ms", "{}_time_ms"),
+    "frames": ("{}_frame", "{}_frames", "frame_{}"),
+}
+"""The headings of each unit, in order of preference. The braces stand for a word of ROLES."""
+
+
+class _Column(NamedTuple):
+    """A column that may give one side of a clip."""
+
+    name: str
+    role: Role
+    unit: Unit
+    spelling: str
+
+
+SIDES = (
+    *(
+        _Column(spelling.format(word), role, unit, spelling)
+        for unit, spellings in SPELLINGS.items()
+        for spelling, (word, role) in product(spellings, ROLES.items())
+    ),
+    _Column("first_frame", "start", "frames", "{}_frame"),
+    _Column("last_frame", "last", "frames", "{}_frame"),
 )
-IN_FRAMES = ("start_frame", "end_frame")
-COLUMNS = (CLIPS, *(name for pair in (*PAIRS, IN_FRAMES) for name in pair))
+COLUMNS = (CLIPS, *(column.name for column in SIDES))
 TIME = r"(?:\d{1,9}(?::\d\d?){1,2}(?:\.\d*)?|(?:\d{1,9}(?:\.\d*)?|\.\d+)(?:[eE](?:-\d{1,3}|\+?0*\d(?!\d)))?)"
 """The pattern of a time: MM:SS or HH:MM:SS with an optional fraction, or seconds, also as NumPy writes them (5e-01)."""
+COUNT = re.compile(r"\d{1,12}(?:\.\d{1,2}|\.\d{4,}|(?:\.\d*)?[eE]\+?\d\d?)?")
+"""Matches frames and milliseconds, also as pandas and NumPy write them, but not 1.000, which may be a thousand."""
 UNREADABLE = (math.nan, math.nan)
-Span = tuple[float, float]
 
 
 def check_clip_column(column: str | None, headings: Sequence[str]) -> None:
@@ -36,59 +77,107 @@ def check_clip_column(column: str | None, headings: Sequence[str]) -> None:
 
 
 def clips_of(video: Source, row: Mapping[str, object], column: str | None) -> Iterator[Source]:
-    """Yields an input per clip in a list file's row, named like `walk.mp4/1.5-4.mp4`, or else the whole video."""
-    named = cells_named([column] if column else COLUMNS, row)
-    cells = {name: value for name, value in named.items() if value not in (None, "")}
-    spans = None if column == WHOLE_VIDEOS else _spans(cells, column)
+    """Yields an input per clip in a list file's row, named like `walk.mp4/1.5-4.mp4`, or else the whole video.
+
+    Raises GwmError if the row has a start, but its list has no column for the end.
+    """
+    spans = () if column == WHOLE_VIDEOS else _spans(row, column)
     if not spans:
         yield video
     if (suffix := suffix_of(video.url)) not in VIDEO_SUFFIXES:
         suffix = ".mp4" if video.kind == "video" else FRAMES_SUFFIX
-    for span in spans or ():
-        times = "-".join(f"{each:.3f}".rstrip("0").rstrip(".") for each in span)
-        yield replace(video, name=f"{video.name}/{times}{suffix}", span_s=span)
+    for span in spans:
+        unit, ends = ("frames-", (span.start, span.stop)) if isinstance(span, FrameSpan) else ("", span)
+        times = "-".join(f"{each:.3f}".rstrip("0").rstrip(".") for each in ends)
+        yield replace(video, name=f"{video.name}/{unit}{times}{suffix}", span_s=span)
 
 
 def times_in(name: str) -> str:
     """Returns the times in the name that `clips_of` gives a clip, such as `1.5-4`; empty for any other name."""
-    found = re.search(r"\.\w+/([\d.]+-(?:[\d.]+|inf))\.\w+$", name)
+    found = re.search(r"\.\w+/((?:frames-)?[\d.]+-(?:[\d.]+|inf))\.\w+$", without_row(name))
     return found[1] if found else ""
 
 
-def _spans(cells: Mapping[str, object], chosen: str | None) -> list[Span] | None:
-    column, takes_pairs = chosen or CLIPS, chosen is None
-    if column in cells:
-        _say_used(f"the column {column} gives")
-        plain = re.sub(r"dtype=\w+|np\.float\d+|array", "", str(cells[column]))
-        times = [_seconds(each[0]) for each in islice(re.finditer(TIME, plain), 2 * MAX_ROW_CLIPS + 1)]
-        if len(times) % 2 or re.sub(rf"{TIME}|[][(),;'\"\s]", "", plain):
-            return [UNREADABLE]  # also with over MAX_ROW_CLIPS
-        return [*zip(times[::2], times[1::2], strict=True)]
-    for start, end in PAIRS if takes_pairs else ():
-        if start in cells or end in cells:
-            _say_used(f"the columns {start} and {end} give")
-            return [
-                (_cell_seconds(cells.get(start, 0)), _cell_seconds(cells[end]) if end in cells else math.inf)
-            ]
-    if takes_pairs and IN_FRAMES[0] in cells:
+def _spans(row: Mapping[str, object], chosen: str | None) -> Sequence[Span]:
+    cells = cells_named([chosen] if chosen else COLUMNS, row)
+    filled = {
+        name: value for name, value in cells.items() if value not in (None, "") and not names_a_file(value)
+    }
+    column = chosen or CLIPS
+    if column in filled:
+        _say_used(f"the column {column} gives", "seconds")
+        return _listed_spans(filled[column])
+    if chosen or not filled:
+        return []
+    sides = _sides((*cells,), (*filled,))
+    return [_span_between(sides, filled)] if sides else []
+
+
+def _listed_spans(cell: object) -> Sequence[Span]:
+    plain = re.sub(r"dtype=\w+|np\.float\d+|array", "", str(cell))
+    times = [_seconds(each[0]) for each in islice(re.finditer(TIME, plain), 2 * MAX_ROW_CLIPS + 1)]
+    if len(times) % 2 or re.sub(rf"{TIME}|[][(),;'\"\s]", "", plain):
+        return [UNREADABLE]  # also with over MAX_ROW_CLIPS
+    return [*zip(times[::2], times[1::2], strict=True)]
+
+
+@lru_cache(maxsize=64)  # most rows of a list ask for the same
+def _sides(names: tuple[str, ...], filled: tuple[str, ...]) -> Sequence[_Column]:
+    """Returns the columns that give a row's clip, by the `names` that it has and those of its `filled` cells."""
+    columns = [column for column in SIDES if column.name in names]
+    starts = [column for column in columns if column.role == "start"]
+    ends = [column for column in columns if column.role != "start"]
+    if any(end.role == "end" for end in ends) and not any(start.name in filled for start in starts):
+        ends = [end for end in ends if end.role != "duration"]  # it is that of the whole video
+    pairs = [(start, end) for start, end in product(starts, ends) if start.unit == end.unit]
+    used = [pair for pair in pairs if pair[0].name in filled or pair[1].name in filled]
+    if used:
+        return min(used, key=lambda pair: _rank(*pair, filled))
+    if start := next((column for column in starts if column.name in filled), None):
         raise GwmError(
-            "The list gives clips by start_frame and end_frame, which gwm does not read: give seconds in the columns "
-            f"start and end, or add decode.clip_column={WHOLE_VIDEOS} to read whole videos."
+            f"The list gives the {start.name} of its clips, but no end or duration in {start.unit}: add the column "
+            f"{start.spelling.format('end')}, where an empty cell means the video's end, or add "
+            f"decode.clip_column={WHOLE_VIDEOS} to read whole videos."
         )
-    return None
+    return [column for column in ends if column.name in filled and column.role == "end"][:1]
 
 
-def _say_used(which: str) -> None:
+def _rank(start: _Column, end: _Column, filled: Sequence[str]) -> tuple[bool, bool, bool]:
+    """Returns a sort key that prefers a filled end, then an end to a duration, then headings that are spelled alike."""
+    return end.name not in filled, end.role == "duration", start.spelling != end.spelling
+
+
+def _span_between(sides: Sequence[_Column], filled: Mapping[str, object]) -> Span:
+    """Returns the clip that these columns give. An empty cell stands for the video's start or end."""
+    names, unit = " and ".join(column.name for column in sides), sides[0].unit
+    _say_used(f"the columns {names} give" if sides[1:] else f"the column {names} gives", unit)
+    values = {column.role: _number(filled[column.name], unit) for column in sides if column.name in filled}
+    start = values.get("start", 0.0)
+    if "duration" in values:
+        end = start + values["duration"]
+    elif "last" in values:
+        end = values["last"] + 1
+    else:
+        end = values.get("end", math.inf)
+    if unit == "frames":
+        return FrameSpan(start, end)
+    return (start / 1000, end / 1000) if unit == "milliseconds" else (start, end)
+
+
+def _say_used(which: str, unit: Unit) -> None:
     say_once(
-        f"gwm: in the list, {which} the start and end of the clips to read, in seconds; "
-        f"decode.clip_column={WHOLE_VIDEOS} reads whole videos instead."
+        f"gwm: in the list, {which} the clips to read, in {unit}; decode.clip_column={WHOLE_VIDEOS} reads whole "
+        "videos instead."
     )
 
 
-def _cell_seconds(cell: object) -> float:
-    """Parses a cell as seconds, accepting a decimal comma as many spreadsheets write it. NaN if it is invalid."""
+def _number(cell: object, unit: Unit) -> float:
+    """Parses a cell, accepting a decimal comma as many spreadsheets write it. NaN if it is invalid."""
     text = str(cell).strip().replace(",", ".")
-    return _seconds(text) if re.fullmatch(TIME, text) else math.nan
+    if unit == "seconds":
+        return _seconds(text) if re.fullmatch(TIME, text) else math.nan
+    number = float(text) if COUNT.fullmatch(text) else math.nan
+    return number if unit == "milliseconds" or number.is_integer() else math.nan
 
 
 def _seconds(text: str) -> float:

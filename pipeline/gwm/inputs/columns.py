@@ -12,9 +12,10 @@ from urllib.parse import unquote
 import pyarrow as pa
 
 from gwm.common.errors import UnitError
+from gwm.common.text import UNREADABLE
 from gwm.inputs.headings import cells_named
 from gwm.inputs.kinds import KINDS, Columns, Source, Value, is_web, suffix_of
-from gwm.inputs.web import with_public_urls
+from gwm.inputs.web import without_credentials
 
 KEY = "key"
 """A column of this name is the input's key, as in the tables of img2dataset."""
@@ -29,6 +30,12 @@ WHOLE_NUMBER = re.compile(r"0|-?[1-9][0-9]{0,17}")
 def kept(row: Mapping[str, object], names: Sequence[str]) -> Columns:
     """Returns the (name, value) pairs of the named columns that a row has."""
     return tuple((name, plain(cell)) for name, cell in cells_named(names, row).items())
+
+
+def is_unreadable(cell: object) -> bool:
+    """Whether a cell of a text file, which may be a nested value of JSON, has bytes of an unknown encoding."""
+    text = json.dumps(cell, ensure_ascii=False) if isinstance(cell, list | dict) else str(cell)
+    return UNREADABLE in text
 
 
 def partition_columns(url: str, names: Sequence[str]) -> Columns:
@@ -66,7 +73,7 @@ def hash_of(*said: object) -> int:
 def plain(value: object) -> Value:
     """Converts a cell for storage: numbers and None are unchanged, URLs lose their secrets, the rest becomes text."""
     if isinstance(value, str):
-        return with_public_urls(value.encode(errors="backslashreplace").decode())
+        return without_credentials(value.encode(errors="backslashreplace").decode())
     if value is None or isinstance(value, int | float):
         return value
     if isinstance(value, list | dict):

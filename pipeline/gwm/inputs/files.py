@@ -21,7 +21,16 @@ from gwm.common.console import split_mark, without_secrets
 from gwm.common.errors import BadUrlError, GwmError, ProxyError, UnitError, as_reason
 from gwm.common.limits import MAX_FOLDER_DEPTH
 from gwm.config import DecodeLimits
-from gwm.inputs.archives import ALL_FIELDS, BROKEN, ArchiveEntry, Index, TarReader, ZipReader, split_field
+from gwm.inputs.archives import (
+    ALL_FIELDS,
+    BROKEN,
+    ArchiveEntry,
+    Index,
+    PositionsReader,
+    TarReader,
+    ZipReader,
+    split_field,
+)
 from gwm.inputs.columns import partition_columns
 from gwm.inputs.kinds import (
     A_SUFFIX,
@@ -41,17 +50,19 @@ from gwm.inputs.kinds import (
 )
 from gwm.inputs.layouts import FRAMES_SUFFIX, annotation_members, frames_by_video, video_of_member
 from gwm.inputs.parquet import ElsewhereError, ParquetReader
+from gwm.inputs.positions import position_name
 from gwm.inputs.reach import TRUST_VARIABLE, Reach, located
 from gwm.inputs.recordings import repeated_sequences
+from gwm.inputs.repeats import without_row
 from gwm.inputs.sandbox import sandboxed
-from gwm.inputs.tiff import is_stack, is_stack_at_a_glance
+from gwm.inputs.tiff import describes_positions, is_stack, is_stack_at_a_glance, num_positions
 from gwm.inputs.web import fetch_all, too_large
 from gwm.io import storage
 from gwm.io.storage_errors import is_about_one_file, is_away, was_replaced
 from gwm_model.errors import first_line
 from gwm_model.image_io.decoding import TIFF_MARK
 
-Reader = TarReader | ZipReader | ParquetReader
+Reader = TarReader | ZipReader | ParquetReader | PositionsReader
 T = TypeVar("T")
 
 BUCKETS = (*storage.S3, *storage.GCS, *storage.AZURE)
@@ -119,7 +130,10 @@ def _is_no_suffix(suffix: str) -> bool:
 def with_kinds(
     files: Iterable[tuple[str, T]], tiff_axes: str | None = None
 ) -> Iterator[tuple[str, T, Kind | None]]:
-    """Yields each (URL, value) with its kind ("image", "video" or None), by suffix or, if need be, by content."""
+    """Yields each (URL, value) with its kind or None, by suffix or, if need be, by content.
+
+    The kind is "image" or "video", or "archive" for a TIFF with several stage positions.
+    """
     files = iter(files)
     while some := list(islice(files, READ_AT_ONCE)):
         urls = [url for url, _ in some]
@@ -152,7 +166,9 @@ def _look_into(url: str, tiff_axes: str | None) -> Kind | None:
     with suppress(UnitError), present(url):
         start = b"" if kind == "image" else storage.read_bytes(url, 0, FIRST_BYTES)
         if kind == "image" or TIFF_MARK.match(start):
-            return "video" if _is_stack_at(url, tiff_axes) else "image"
+            if not _is_stack_at(url, tiff_axes):
+                return "image"
+            return "archive" if kind == "image" and _has_positions(url, tiff_axes) else "video"
         return kind_by_content(start) or kind
     return kind if kind == "image" else None
 
@@ -165,7 +181,15 @@ def _is_stack_at(url: str, axes: str | None) -> bool:
         return bool(sandboxed(AXES_LIMITS, _inspected, url, partial(is_stack, axes=axes)))
 
 
-def _inspected(url: str, inspect: Callable[[BinaryIO], bool | None]) -> bool | None:
+def _has_positions(url: str, axes: str | None) -> bool:
+    with suppress(UnitError):  # the stage that reads the video says why
+        if _inspected(url, describes_positions):
+            with AXES_SANDBOXES:
+                return bool(sandboxed(AXES_LIMITS, _inspected, url, partial(num_positions, axes=axes)))
+    return False
+
+
+def _inspected(url: str, inspect: Callable[[BinaryIO], T]) -> T:
     with present(url), storage.open_read(url) as file:
         if hasattr(file, "cache"):  # of an object, whose next 50 MB would be read ahead
             file.cache.blocksize = DIRECTORY_BYTES
@@ -173,15 +197,19 @@ def _inspected(url: str, inspect: Callable[[BinaryIO], bool | None]) -> bool | N
 
 
 def _with_stacks(reader: Reader, index: Index, tiff_axes: str | None) -> Iterator[ArchiveEntry]:
-    """Yields an archive's entries, with the multi-page TIFFs of a tar or zip marked as videos."""
+    """Yields an archive's entries, with each TIFF stack as a video, or as one for each of its stage positions."""
     for entry in index.entries:
-        has_pages = False
-        if suffix_of(entry.name) in TIFF_SUFFIXES and not isinstance(reader, ParquetReader):
+        videos = []
+        is_tiff = isinstance(reader, PositionsReader) or suffix_of(entry.name) in TIFF_SUFFIXES
+        if is_tiff and not isinstance(reader, ParquetReader):
             with suppress(UnitError, *BROKEN):  # the stage that reads it says so
                 file, size_bytes = reader.open(entry.position, entry.name)
                 is_read = index.seek_cost > 1 and size_bytes < SMALL_BYTES  # gzip goes back only to its start
-                has_pages = is_stack(BytesIO(file.read()) if is_read else cast("BinaryIO", file), tiff_axes)
-        yield entry._replace(kind="video") if has_pages else entry
+                tiff = BytesIO(file.read()) if is_read else cast("BinaryIO", file)
+                if is_stack(tiff, tiff_axes):
+                    positions = range(num_positions(tiff, tiff_axes))
+                    videos = [position_name(entry.name, each) for each in positions] or [entry.name]
+        yield from [entry._replace(name=name, kind="video") for name in videos] or [entry]
 
 
 def with_size(source: Source) -> Source:
@@ -306,6 +334,7 @@ def read_contents(
             kind=entry.kind,
             key=entry.key,
             columns=(*of_partitions, *entry.columns),
+            fault=entry.fault,
         )
     notes = [*index.notes]
     if frames is None and len({each.kind == "image" for each in index.entries}) > 1:
@@ -372,7 +401,7 @@ def frames_in_archive(url: str) -> list[str]:
     member = cast("Member", member_at(url))
     with _errors_of(url):
         reader = held_reader(member.archive)
-        if not (frames := _frames_in(reader).get(member.name)):
+        if not (frames := _frames_in(reader).get(without_row(member.name))):
             raise UnitError("its archive has changed")
     return [Member(member.archive, entry.position, entry.name).url for entry in frames]
 
@@ -419,6 +448,8 @@ def held_reader(url: str) -> Reader:
 def _reader(url: str, file: BinaryIO) -> Reader:
     if suffix_of(url) == PARQUET:
         return ParquetReader(file)
+    if suffix_of(url) in TIFF_SUFFIXES:
+        return PositionsReader(file)
     return ZipReader(file) if suffix_of(url) == ".zip" else TarReader(file)
 
 

@@ -75,6 +75,19 @@ MEMBER_MARK = "#member="
 _MEMBER = re.compile(rf"(.+?){MEMBER_MARK}(\d+)/(.+)", re.DOTALL)
 
 
+@dataclass(frozen=True, slots=True)
+class FrameSpan:
+    """A clip by the numbers of its frames, which count from 0."""
+
+    start: float
+    stop: float
+    """The first frame behind the clip; infinite for the video's end."""
+
+
+Span = tuple[float, float] | FrameSpan
+"""A clip's start and end in seconds, or its frames."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Source:
     """One video file, one folder of numbered frames, one image, or an archive of images and videos."""
@@ -92,8 +105,10 @@ class Source:
     """The file's version in the storage listing (`io.listing.File`); empty for remote entries of a list file."""
     row_hash: int = field(default=0, compare=False)
     """A hash of what a list or a metadata file says of the input, which shows a correction; 0 if it says nothing."""
-    span_s: tuple[float, float] | None = None
-    """The start and end in seconds of the clip that a list row selects; NaN if they cannot be parsed."""
+    span_s: Span | None = None
+    """The clip that a list row selects; with NaN if it cannot be parsed."""
+    fault: str = ""
+    """Why the input fails although its file may be intact: its `keep_columns` cannot be read."""
     metadata: tuple[str, ...] = ()
     """For an archive, the URLs of the metadata files in and above its folder, nearest first."""
 

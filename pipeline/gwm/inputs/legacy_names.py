@@ -6,6 +6,7 @@ Python reads the Latin-1 byte of `grün.jpg` as the lone surrogate U+DCFC, so gw
 import re
 
 from gwm.common.console import printable
+from gwm.inputs.repeats import file_behind
 from gwm.io import storage
 
 ESCAPED_BYTE = re.compile(r"\\udc[89a-f][0-9a-f]")
@@ -28,12 +29,12 @@ def with_bytes(name: str) -> str:
 
 def input_url(root: str, name: str) -> str:
     """Returns the URL of the input that has this name below a root."""
-    url = storage.follow(root, name)
+    url = file_behind(storage.follow(root, name))
     if not ESCAPED_BYTE.search(name) or not storage.is_local(url):  # a bucket's names are UTF-8
         return url
     # Any other backslash may be an escape too, or a part of the name, as in files from a zip of Windows.
     spellings = with_bytes(name), ANY_ESCAPE.sub(_character, name), name
-    urls = [storage.follow(root, spelling) for spelling in spellings]
+    urls = [file_behind(storage.follow(root, spelling)) for spelling in spellings]
     return next(filter(storage.exists, urls), urls[0])
 
 

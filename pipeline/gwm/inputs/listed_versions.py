@@ -30,7 +30,12 @@ def with_listed_versions(found: Iterable[Found]) -> Iterator[Found]:
 
 def _lacks_version(found: Found) -> TypeGuard[Source]:
     """Whether an input is a file on S3 that a list names."""
-    if not isinstance(found, Source) or found.size_bytes is not None or found.kind == "frames":
+    if (
+        not isinstance(found, Source)
+        or found.version
+        or found.size_bytes is not None
+        or found.kind == "frames"
+    ):
         return False
     return found.url.partition("://")[0] in storage.S3 and member_at(found.url) is None
 

@@ -3,8 +3,10 @@
 import os
 import posixpath
 import re
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+import unicodedata
+from collections import Counter
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from itertools import islice
 from pathlib import Path
@@ -22,6 +24,7 @@ from gwm.inputs.kinds import (
     ARCHIVE_SUFFIXES,
     KINDS,
     MISSING,
+    TIFF_SUFFIXES,
     Kind,
     Source,
     is_web,
@@ -31,6 +34,7 @@ from gwm.inputs.kinds import (
 )
 from gwm.inputs.layouts import FRAMES_SUFFIX
 from gwm.inputs.reach import Reach, located
+from gwm.inputs.repeats import as_row
 from gwm.inputs.tables import ListedRow
 from gwm.inputs.web import fetch_all, public_url
 from gwm.io import storage
@@ -39,8 +43,8 @@ from gwm.io.listing import on_disk, version_on_disk
 ADDRESSES_TRIED = 8
 """The number of suffix-less URLs whose content is checked. If all are of the expected kind, no others are checked."""
 REPEATED = (
-    "gwm: the list names some files more than once, and only the first row of each is used; if the rows are clips of a "
-    "video, decode.clip_column names their column."
+    "gwm: the list names some files more than once, and rows with the same key and keep_columns count once; if the "
+    "rows are clips of a video, decode.clip_column names their column."
 )
 
 
@@ -54,9 +58,27 @@ def name_today(name: str) -> str:
     return listed_name(f"https://{name}")
 
 
+class _Seen:
+    """Remembers values by their hashes, eight bytes each, in sorted arrays of decreasing length."""
+
+    def __init__(self) -> None:
+        self._runs: list[npt.NDArray[np.int64]] = []
+
+    def new(self, values: Iterable[Hashable]) -> list[int]:
+        """Returns the indices of the values that were not seen before, and remembers them."""
+        hashes, places = np.unique(np.array([*map(hash, values)], np.int64), return_index=True)
+        for run in self._runs:
+            is_new = run[np.searchsorted(run, hashes).clip(max=len(run) - 1)] != hashes
+            hashes, places = hashes[is_new], places[is_new]
+        while len(hashes) and self._runs and len(self._runs[-1]) <= len(hashes) < 2**20:
+            hashes = np.sort(np.concatenate([self._runs.pop(), hashes]))
+        self._runs += [hashes] if len(hashes) else []
+        return sorted(places.tolist())
+
+
 @dataclass(slots=True, kw_only=True)
 class ListedSources:
-    """Converts the rows of list files (tables of paths or URLs) to input images and videos, dropping repeats."""
+    """Converts the rows of list files (tables of paths or URLs) to input images and videos, dropping equal rows."""
 
     usual: Kind
     """The kind, image or video, that is assumed for a listed file whose kind cannot be detected."""
@@ -65,8 +87,10 @@ class ListedSources:
     clip_column: str | None = None
     tiff_axes: str | None = None
     _is_mixed: bool | None = field(default=None, init=False)
-    _seen: list[npt.NDArray[np.int64]] = field(default_factory=list, init=False)
-    """The hashes of the names seen so far, eight bytes each, in sorted arrays of decreasing length."""
+    _names: _Seen = field(default_factory=_Seen, init=False)
+    _rows: _Seen = field(default_factory=_Seen, init=False)
+    """The names with their `row_hash`, of the rows that have a key or kept columns."""
+    _num_repeats: Counter[str] = field(default_factory=Counter, init=False)
 
     def of(
         self, rows: Iterable[ListedRow], folder: str, root: str, reach: Reach | None = None
@@ -90,26 +114,30 @@ class ListedSources:
                     version=_version_on_disk(url, kinds[url]),
                     row_hash=hash_of(own_key, columns) if is_described else 0,
                 )
-                sources += (
-                    clips_of(source, row, self.clip_column)
-                    if source.kind in ("video", "frames")
-                    else [source]
-                )
-            places = self._new([source.name for source in sources])
-            if len(places) < len(sources) and reach:
+                sources += self._parts_of(source, row)
+            distinct = self._distinct(sources)
+            if len(distinct) < len(sources) and reach:
                 say_once(REPEATED)
-            yield from map(sources.__getitem__, places)
+            yield from distinct
 
-    def _new(self, names: Sequence[str]) -> list[int]:
-        """Returns the indices of the names that were not seen before, and remembers them."""
-        hashes, places = np.unique(np.array([*map(hash, names)], np.int64), return_index=True)
-        for run in self._seen:
-            is_new = run[np.searchsorted(run, hashes).clip(max=len(run) - 1)] != hashes
-            hashes, places = hashes[is_new], places[is_new]
-        while len(hashes) and self._seen and len(self._seen[-1]) <= len(hashes) < 2**20:
-            hashes = np.sort(np.concatenate([self._seen.pop(), hashes]))
-        self._seen += [hashes] if len(hashes) else []
-        return sorted(places.tolist())
+    def _parts_of(self, source: Source, row: Mapping[str, object]) -> list[Source]:
+        """Returns the clips that a row selects, or else its whole input. For clips, a TIFF is always one video."""
+        if source.kind == "archive" and suffix_of(source.url) in TIFF_SUFFIXES:
+            clips = [*clips_of(replace(source, kind="video"), row, self.clip_column)]
+            return [source] if self.archives and clips[0].span_s is None else clips
+        return [*clips_of(source, row, self.clip_column)] if source.kind in ("video", "frames") else [source]
+
+    def _distinct(self, sources: Sequence[Source]) -> list[Source]:
+        """Returns the first row of each input, and under new names its later rows with another key or other columns."""
+        first = {*self._names.new(source.name for source in sources)}
+        described = [at for at, each in enumerate(sources) if each.row_hash and each.kind != "archive"]
+        rows = ((sources[at].name, sources[at].row_hash) for at in described)
+        unlike = {described[place] for place in self._rows.new(rows)}
+        return [sources[at] if at in first else self._numbered(sources[at]) for at in sorted(first | unlike)]
+
+    def _numbered(self, repeat: Source) -> Source:
+        self._num_repeats[repeat.name] += 1
+        return as_row(repeat, self._num_repeats[repeat.name] + 1)
 
     def _kinds(self, urls: Sequence[str]) -> dict[str, Kind]:
         kinds: dict[str, Kind] = {}
@@ -139,12 +167,22 @@ def _located(row: ListedRow, folder: str, below: str, reach: Reach | None) -> tu
     labelled = entry[-1].isdigit() and re.fullmatch(r"(.+\.\w++)\s++\d++", entry)  # as in `photo.jpg 3`
     if labelled and suffix_of(labelled[1]) in KINDS:
         entry = labelled[1]
-    if "\\" in entry and "/" not in entry and "\0" not in entry and storage.is_local(folder):  # Windows
-        spellings = entry, entry.replace("\\", "/")
-        entry = next((each for each in spellings if os.path.lexists(storage.join(folder, each))), entry)
+    if "\0" not in entry and "://" not in entry and storage.is_local(folder):
+        entry = _as_on_disk(entry, folder)
     url, is_relative = located(entry, folder)
     name = posixpath.normpath(posixpath.join(below, entry)) if is_relative else listed_name(url)
     return reach.marked(url, is_relative) if reach else url, name, (entry, row[1])
+
+
+def _as_on_disk(entry: str, folder: str) -> str:
+    """Returns a path as its file is named, if the list has the backslashes of Windows or the accents of macOS."""
+    path = entry if "/" in entry else entry.replace("\\", "/")
+    spellings = dict.fromkeys(
+        (entry, path, unicodedata.normalize("NFC", path), unicodedata.normalize("NFD", path))
+    )
+    if len(spellings) == 1:
+        return entry
+    return next((each for each in spellings if os.path.lexists(Path(folder, each))), entry)
 
 
 def _version_on_disk(url: str, kind: Kind) -> str:

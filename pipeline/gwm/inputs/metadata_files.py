@@ -16,6 +16,8 @@ from gwm.inputs.columns import hash_of, kept
 from gwm.inputs.files import Contents, shown
 from gwm.inputs.kinds import METADATA_NAMES, PARQUET, Columns, Member, Source, member_at, suffix_of
 from gwm.inputs.layouts import FRAMES_SUFFIX
+from gwm.inputs.positions import position_at, without_position
+from gwm.inputs.repeats import as_row
 from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.tables import BadListError, read_metadata
 from gwm.io import storage
@@ -28,10 +30,11 @@ NOT_COPIED = (
 
 
 class _Table(NamedTuple):
-    """The `keep_columns` in a metadata file by the paths that it names, and messages about it."""
+    """The `keep_columns` in a metadata file, or why it cannot be read."""
 
-    rows: dict[str, Columns]
-    notes: list[str]
+    rows: Mapping[str, Sequence[Columns]]
+    """The distinct rows of each path that it names."""
+    fault: str = ""
 
 
 class MetadataFiles:
@@ -42,17 +45,17 @@ class MetadataFiles:
         self._file_in = lru_cache(maxsize=32)(_file_in)
         self._rows_in = lru_cache(maxsize=32)(self._read)
 
-    def described(self, source: Source) -> Source:
-        """Returns an input file with its `keep_columns` values filled in, if a metadata file has a row for it."""
+    def described(self, source: Source) -> list[Source]:
+        """Returns an input file with its `keep_columns`, once for each row that a metadata file has for it."""
         lacking = ""
         for folder in self._folders_above(source):
             file, rows = self._rows_in(folder)
-            if (columns := rows.get(source.url[len(folder) + 1 :])) is not None:
-                return replace(source, columns=columns, row_hash=hash_of(columns))
+            if own := rows.get(source.url[len(folder) + 1 :]):
+                return _named_apart([replace(source, columns=row, row_hash=hash_of(row)) for row in own])
             lacking = lacking or file
         if lacking:
             say_once(_lacks_rows(lacking))
-        return source
+        return [source]
 
     def beside(self, archive: Source, listed: Mapping[str, File] | None) -> Source:
         """Returns an archive with the metadata files that may describe its members, of the `listed` ones if given."""
@@ -72,13 +75,14 @@ class MetadataFiles:
             if folder == (folder := posixpath.dirname(folder)):
                 return
 
-    def _read(self, folder: str) -> tuple[str, dict[str, Columns]]:
+    def _read(self, folder: str) -> tuple[str, Mapping[str, Sequence[Columns]]]:
         if (file := self._file_in(folder)) is None:
             return "", {}
-        table = _read_table(file.url, self._keep, self._limits)
-        for note in table.notes:
-            say_once(note)
-        return file.url, table.rows
+        return file.url, _read_table(file.url, self._keep, self._limits).rows
+
+
+def _named_apart(rows: Sequence[Source]) -> list[Source]:
+    return [rows[0], *(as_row(source, number) for number, source in enumerate(rows[1:], 2))]
 
 
 def _file_in(folder: str) -> File | None:
@@ -104,12 +108,10 @@ def _lacks_rows(file: str) -> str:
 
 
 def _read_table(url: str, keep: Sequence[str], limits: DecodeLimits) -> _Table:
-    table = _Table({}, [])
+    rows: dict[str, list[Columns]] = {}
     for entry, row in read_metadata(url, limits, keep):
-        path, columns = posixpath.normpath(entry.replace("\\", "/")), kept(row, keep)
-        if table.rows.setdefault(path, columns) != columns:
-            table.notes[:] = [f"gwm: {shown(url)} has several rows for some files; the first one is used."]
-    return table
+        rows.setdefault(posixpath.normpath(entry.replace("\\", "/")), []).append(kept(row, keep))
+    return _Table({path: [*dict.fromkeys(own)] if own[1:] else own for path, own in rows.items()})
 
 
 @lru_cache(maxsize=4)  # a worker opens many archives beside one metadata file
@@ -121,8 +123,9 @@ def _table_inside(url: str, keep: Sequence[str], limits: DecodeLimits) -> _Table
     try:
         return sandboxed(limits, _read_table, url, keep, limits)
     except (BadListError, UnitError) as error:  # a bad archive does not end the job
+        reason = str(error).rstrip(".")
         return _Table(
-            {}, [f"gwm: the keep_columns in {shown(url)} are left empty: {str(error).rstrip('.')}."]
+            {}, reason if isinstance(error, BadListError) else f"{shown(url)} cannot be read: {reason}"
         )
 
 
@@ -140,15 +143,24 @@ def described_members(
     tables = {url: _table_inside(url, keep, limits) for url in inside}
     if any({*keep} - {name for name, _ in each.columns} for each in contents.members):
         tables |= {url: _table_beside(url, archive.row_hash, (*keep,), limits) for url in archive.metadata}
-    notes = dict.fromkeys([*contents.notes, *(note for each in tables.values() for note in each.notes)])
+    notes = dict.fromkeys(contents.notes)
     members = []
     for member in contents.members:
-        rows = (table.rows.get(path) for url, table in tables.items() for path in _paths_of(member, url))
-        row = next((each for each in rows if each is not None), None)
-        if row is None and tables and not member.columns:
+        places = [(table, path) for url, table in tables.items() for path in _paths_of(member, url)]
+        rows = next((table.rows[path] for table, path in places if path in table.rows), ())
+        fault = member.fault or next((table.fault for table, _ in places if table.fault), "")
+        if tables and not (rows or member.columns or fault):
             notes[_lacks_rows(next(iter(tables)))] = None
-        members.append(replace(member, columns=(*archive.columns, *(row or ()), *member.columns)))
+        joined = ((*archive.columns, *row, *member.columns) for row in rows or [()])
+        members += _named_apart([_with_columns(member, columns, keep, fault) for columns in joined])
     return contents._replace(members=members, notes=[*notes])
+
+
+def _with_columns(member: Source, columns: Columns, keep: Sequence[str], fault: str) -> Source:
+    """Returns a member with its columns. An unreadable file about it fails it only if one of them is lacking."""
+    lacking = [name for name in keep if name not in dict(columns)] if fault else []
+    reason = f"the {lacking[0]} of {member.name} is unknown, as {fault}" if lacking else ""
+    return replace(member, columns=columns, fault=reason)
 
 
 def _paths_of(source: Source, metadata: str) -> list[str]:
@@ -156,9 +168,10 @@ def _paths_of(source: Source, metadata: str) -> list[str]:
     member = cast("Member", member_at(source.url))
     path = member.name.removeprefix(f"~{member.position}/")
     path = path.removesuffix(FRAMES_SUFFIX) if source.kind == "frames" else path
+    path = path if position_at(source.url) is None else without_position(path)
     if inside := member_at(metadata):
         folder = inside.name[: inside.name.rfind("/") + 1]
         return [path.removeprefix(folder)] if path.startswith(folder) else []
     archive = member.archive[metadata.rfind("/") + 1 :]
     folders = archive, archive[: -len(suffix_of(archive))], posixpath.dirname(archive), ""
-    return [posixpath.join(folder, path) for folder in folders]
+    return [posixpath.join(folder, path) for folder in folders] if path else [archive]

@@ -15,7 +15,8 @@ from gwm.common.limits import MAX_PARQUET_PICTURES
 from gwm.inputs.archives import ArchiveEntry, Index, clean_name
 from gwm.inputs.columns import KEY, kept, plain
 from gwm.inputs.headings import heading_for, headings_for
-from gwm.inputs.kinds import FIRST_BYTES, KINDS, Kind, kind_by_content, suffix_of
+from gwm.inputs.kinds import FIRST_BYTES, KINDS, Kind, Value, kind_by_content, suffix_of
+from gwm.inputs.web import public_url
 
 BYTES_COLUMNS = ("image", "jpg", "jpeg", "png", "webp", "img", "image_bytes", "video", "mp4", "webm")
 """The usual names of columns with embedded files, likeliest first. Other columns are recognised by their content."""
@@ -147,9 +148,10 @@ class ParquetReader:
         entries = []
         rows = self._rows([*columns, *([f"{column}.path"] if has_paths else [])])
         for number, row in enumerate(islice(rows, at_most)):
-            path = plain((row.pop(column, None) or {}).get("path"))
+            path = _public((row.pop(column, None) or {}).get("path"))
+            label = path or (key_column and _public(row[key_column])) or number
             key = plain(row[key_column]) if key_column else path
-            name = clean_name(str(path or key or number).rpartition("/")[2]) or str(number)
+            name = clean_name(str(label).rpartition("/")[2]) or str(number)
             name += "" if suffix_of(name) in KINDS else suffix
             key = None if key is None else str(key)
             entries.append(ArchiveEntry(number, folder + name, KINDS[suffix_of(name)], key, kept(row, keep)))
@@ -175,6 +177,11 @@ class ParquetReader:
                 ElsewhereError(path) if path and isinstance(path, str) else UnitError("its row has no bytes")
             )
         return io.BytesIO(content), len(content)
+
+
+def _public(cell: object) -> Value:
+    """Returns a cell as a part of a name. An address becomes its `public_url`, which is the same when signed again."""
+    return plain(public_url(cell) if isinstance(cell, str) else cell)
 
 
 def _folder_for(column: str) -> str:

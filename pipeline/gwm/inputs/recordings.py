@@ -9,10 +9,11 @@ from typing import TypeVar
 
 from gwm.inputs.kinds import ARCHIVE_SUFFIXES, KINDS, suffix_of
 from gwm.inputs.layouts import FRAMES_SUFFIX
+from gwm.inputs.repeats import without_row
 
 T = TypeVar("T")
 
-CLIP = re.compile(r"(.+)/(?:[\d.]+|nan)-(?:[\d.]+|inf|nan)(\.\w+)", re.DOTALL)
+CLIP = re.compile(r"(.+)/(?:frames-)?(?:[\d.]+|nan)-(?:[\d.]+|inf|nan)(\.\w+)", re.DOTALL)
 """Matches the name that `clip_lists.clips_of` gives a clip; the groups are its video and its suffix."""
 ON_THE_WEB = re.compile(r"[\w.-]+(?:\.[a-z]{2,}|:\d+)/.")
 """Matches a name that begins with a host. The address of a video may have no suffix."""
@@ -39,6 +40,7 @@ def without_resolution(name: str) -> str:
 
 def recording_of(name: str) -> str:
     """Returns a video's name without a clip's times and without resolutions: `walk.mp4` for `480p/walk.mp4/0-2.mp4`."""
+    name = without_row(name)
     clip = CLIP.fullmatch(name)
     return without_resolution(clip[1] if clip and _is_video(clip[1], clip[2]) else name)
 

@@ -10,12 +10,12 @@ from functools import partial
 from itertools import chain, compress, groupby
 from operator import attrgetter, not_
 
-from gwm.common.console import printable, say_once, without_secrets
+from gwm.common.console import without_secrets
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
 from gwm.inputs import clip_lists
 from gwm.inputs.columns import KEY
-from gwm.inputs.files import kinds_of, present, with_kinds
+from gwm.inputs.files import is_nameless, is_there, kinds_of, present, with_kinds
 from gwm.inputs.frame_names import are_counted, are_one_sequence, frames_among, pattern_of, shapes_of
 from gwm.inputs.image_files import are_unlike, look_at_image
 from gwm.inputs.kinds import (
@@ -23,6 +23,7 @@ from gwm.inputs.kinds import (
     FRAME_SUFFIXES,
     KINDS,
     METADATA_NAMES,
+    MISSING,
     PARQUET,
     SIDE_FILES,
     Kind,
@@ -152,6 +153,8 @@ class Search:
     """The folders of images that were detected as videos automatically."""
     unlike: str = ""
     """The first folder that is read as still images despite `frames=True`, because its names and sizes differ."""
+    missing: list[str] = field(default_factory=list)
+    """The paths that braces name, and that the listing has not shown."""
     side_files: int = 0
     photographs: int = 0
     """The number of still images that were skipped because only videos are wanted."""
@@ -177,6 +180,7 @@ class Search:
             ]
             yield from self._of_lists(lists if self.archives else (), folder, is_one=False)
             yield from self.broken
+            yield from self._missing_inputs(folder)
         elif _is_range_on_web(spec):
             listed = ListedSources(usual="image" if self.images else "video", archives=self.archives)
             root = input_root(spec)
@@ -210,13 +214,14 @@ class Search:
             if source.kind == "archive":
                 archives.append(source)
             else:
-                yield metadata.described(source)
+                yield from metadata.described(source)
         yield from (metadata.beside(each, self.metadata if is_listed else None) for each in archives)
 
     def _matching(self, folder: str, pattern: str) -> Iterator[Files]:
-        """Yields the files that match a pattern, except annotations. Warns if files named by braces are missing."""
+        """Yields the files that match a pattern, except annotations. Notes those that braces name in vain."""
         named = expand_braces(pattern) if BRACES.search(pattern) else []
-        missing = dict.fromkeys(each for each in named if not WILDCARD.search(each))
+        missing = {_in_any_format(each): each for each in named if not WILDCARD.search(each)}
+        num_named = len(missing)
         start = len(folder.rstrip("/"))
         skips = not (self.limits.read_annotations or ANNOTATIONS.search(f"/{pattern}/"))
         for listed in storage.list_pages(folder, begins_with=literal_start(pattern)):
@@ -225,18 +230,27 @@ class Search:
             page = listed
             if pattern != EVERYTHING:
                 page = page.where([_matches(url[start + 1 :], pattern) for url in page.urls])
+            for url in page.urls if missing else ():
+                for path in _paths_to(url[start + 1 :]):
+                    missing.pop(_in_any_format(path), None)
             folders = dict.fromkeys(page.folders if skips else ())
             if of_masks := {each for each in folders if self.annotations.hold(f"{each}/", start)}:
                 page = page.where([each not in of_masks for each in page.folders])
-            for url in page.urls if missing else ():
-                for path in _paths_to(url[start + 1 :]):
-                    missing.pop(path, None)
             yield page
-        if missing and len(missing) < len(named):
-            first = printable(next(iter(missing)))
-            say_once(
-                f"gwm: {len(missing):,} of the {len(named):,} files that the braces name are missing, such as {first}."
-            )
+        if len(missing) < num_named:  # or else there is no input at all
+            self.missing = [*missing.values()]
+
+    def _missing_inputs(self, folder: str) -> Iterator[Source]:
+        """Yields the inputs that braces name in vain, so that they fail like the missing files of a list."""
+        for path in self.missing:
+            url, suffix = storage.join(folder, path), suffix_of(path)
+            kind = KINDS.get(suffix)
+            if self.archives and suffix in ARCHIVE_SUFFIXES | LIST_SUFFIXES:
+                kind = "archive"
+            elif is_nameless(path) and not is_there(url):  # an empty folder is not missing
+                kind = "video"
+            if kind and (self.images or kind != "image"):
+                yield Source(url=url, name=path, kind=kind, version=MISSING)
 
     def _in_one_resolution(self, pages: Iterable[Files]) -> Iterator[Files]:
         """Yields the files, but each sequence of DAVIS's layout in its lowest resolution only."""
@@ -282,6 +296,8 @@ class Search:
     def _one(self, file: File, name: str, kind: Kind | None) -> Iterator[Source]:
         """Yields a file as an input if it is a wanted image, video or archive, and otherwise counts it as skipped."""
         url = file.url
+        if kind == "archive" and not self.archives:  # the stage positions of a TIFF
+            kind = "video"
         source = Source(
             url=url, name=name, kind=kind or "archive", size_bytes=file.size_bytes, version=file.version
         )
@@ -408,6 +424,11 @@ class Search:
         }
         parts = [f"{count:,} file{'s' * (count > 1)} {why}" for why, count in reasons.items() if count]
         return f"left out {' and '.join(parts)}" if parts else ""
+
+
+def _in_any_format(path: str) -> str:
+    """Returns a path without the suffix of an image or video, since `a.{jpg,png}` asks for one of the two."""
+    return posixpath.splitext(path)[0] if suffix_of(path) in KINDS else path
 
 
 def _with_details(table: Source) -> Source:

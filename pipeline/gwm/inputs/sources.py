@@ -18,6 +18,7 @@ from gwm.inputs.kinds import (
 )
 from gwm.inputs.legacy_names import escaped
 from gwm.inputs.metadata_files import NOT_COPIED, described_members
+from gwm.inputs.repeats import renamed
 from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.search import (
     LISTING_LIMITS,
@@ -149,7 +150,7 @@ def _named_from(root: str, source: Source) -> Source:
     if source.size_bytes is None and is_apart:
         return source
     clip = f"/{source.name.rpartition('/')[2]}" if source.span_s else ""
-    return replace(source, name=storage.path_from(url, root) + clip)
+    return renamed(source, storage.path_from(url, root) + clip)
 
 
 def _all_named_from(root: str | None, images: StillImages) -> StillImages:

@@ -13,12 +13,13 @@ import pyarrow.parquet as pq
 from gwm.common.console import printable, say_once
 from gwm.common.errors import GwmError, UnitError
 from gwm.common.limits import MAX_ENTRY_CHARACTERS
+from gwm.common.text import NOT_TEXT
 from gwm.config import DecodeLimits
 from gwm.inputs.clip_lists import check_clip_column
-from gwm.inputs.columns import partition_columns
+from gwm.inputs.columns import is_unreadable, partition_columns
 from gwm.inputs.file_column import FILE_NAMES, LIST_COLUMNS, chosen_column, first_text, names_a_file
 from gwm.inputs.files import held_reader, open_input, parser_errors, shown
-from gwm.inputs.headings import heading_for, headings_for
+from gwm.inputs.headings import cells_named, heading_for, headings_for
 from gwm.inputs.kinds import PARQUET, is_web, member_at, suffix_of
 from gwm.inputs.parquet import ParquetReader
 from gwm.inputs.sandbox import sandboxed
@@ -54,7 +55,7 @@ def read_rows(
                 check_clip_column(clip_column, sandboxed(limits, _column_names, url))
         rows = _parquet_rows(url, limits, columns)
     else:
-        rows = _text_rows(url, limits.url_column, clip_column)
+        rows = _text_rows(url, columns, limits.url_column, clip_column)
     for number, (cell, row) in enumerate(rows, 1):
         entry = "" if cell is None else str(cell).strip()
         if len(entry) > 2 and entry[0] == entry[-1] in "\"'":
@@ -89,7 +90,7 @@ def read_metadata(url: str, limits: DecodeLimits, columns: Sequence[str]) -> Ite
     """
     wanted = limits.url_column or FILE_NAMES.pattern
     if suffix_of(url) != PARQUET:
-        rows = _text_rows(url, wanted)
+        rows = _text_rows(url, columns, wanted)
     else:
         rows = _member_rows(url, wanted) if member_at(url) else _parquet_rows(url, limits, columns, wanted)
     is_naming = cache(lambda name: not limits.url_column and FILE_NAMES.fullmatch(name) is not None)
@@ -108,9 +109,18 @@ def _member_rows(url: str, wanted: str) -> Iterator[Row]:
         yield from ((row[name], row) for row in rows)
 
 
-def _text_rows(url: str, wanted: str | None, clip_column: str | None = None) -> Iterator[Row]:
+def _text_rows(
+    url: str, columns: Sequence[str], wanted: str | None, clip_column: str | None = None
+) -> Iterator[Row]:
+    """Yields the rows of a text file. Its encoding must be clear only in the entries and in these `columns`."""
     with open_input(url) as file, _errors_of(shown(url), "list"):
-        yield from text_rows(file, shown(url), suffix_of(url), wanted, clip_column)
+        for number, (entry, row) in enumerate(
+            text_rows(file, shown(url), suffix_of(url), wanted, clip_column), 1
+        ):
+            for name, cell in (("file name", entry), *cells_named(columns, row).items()):
+                if is_unreadable(cell):
+                    raise UnitError(f"the {name} in its row {number} {NOT_TEXT}")
+            yield entry, row
 
 
 def has_bytes(url: str, limits: DecodeLimits) -> bool:

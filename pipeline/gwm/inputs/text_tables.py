@@ -1,6 +1,5 @@
 """Reads the rows of a text file: plain lines, JSON lines, or a table as people and spreadsheets save it."""
 
-import io
 import json
 import re
 from collections import Counter
@@ -12,6 +11,8 @@ from typing import BinaryIO
 from gwm.common.console import printable, say_once
 from gwm.common.errors import UnitError
 from gwm.common.limits import MAX_LIST_COLUMNS, MAX_ROW_CHARACTERS, MAX_ROW_DEPTH
+from gwm.common.text import NOT_TEXT, open_text
+from gwm.inputs.clip_lists import COLUMNS as CLIP_COLUMNS
 from gwm.inputs.clip_lists import check_clip_column
 from gwm.inputs.delimited import Shape
 from gwm.inputs.file_column import LIST_COLUMNS, chosen_column, likeliest_column, names_a_file
@@ -39,7 +40,7 @@ def text_rows(
 ) -> Iterator[Row]:
     """Yields the rows of a file that messages call `name`.
 
-    Raises UnitError if it is no UTF-8, or is past a limit, and GwmError if it lacks `clip_column`.
+    Raises UnitError if it is no text, or is past a limit, and GwmError if it lacks `clip_column`.
     """
     lines = _lines(file)
     first = [*islice(lines, ROWS_COMPARED)]
@@ -49,24 +50,17 @@ def text_rows(
 
 
 def _lines(file: BinaryIO) -> Iterator[str]:
-    """Yields the lines of a UTF-8 file, with any line ending as a newline."""
-    text = io.TextIOWrapper(file, "utf-8-sig")
+    """Yields the lines of a text file, with any line ending as a newline."""
+    text = open_text(file)
     for number in count(1):
-        try:
-            line = text.readline(MAX_ROW_CHARACTERS + 1)
-        except UnicodeDecodeError as error:  # in a block of bytes that may go on for many lines
-            raise _not_utf_8(number + error.object.count(b"\n", 0, error.start)) from error
-        if number == 1 and "\0" in line:  # UTF-16 without its mark
-            raise _not_utf_8(number)
+        line = text.readline(MAX_ROW_CHARACTERS + 1)
+        if number == 1 and "\0" in line:  # such as a workbook that was only renamed
+            raise UnitError(f"line 1 {NOT_TEXT}")
         if len(line) > MAX_ROW_CHARACTERS:
             raise UnitError(f"line {number} has over {MAX_ROW_CHARACTERS:,} characters")
         if not line:
             return
         yield line
-
-
-def _not_utf_8(line: int) -> UnitError:
-    return UnitError(f"line {line} is not UTF-8. Save it as UTF-8")
 
 
 def check_width(num_columns: int) -> None:
@@ -87,8 +81,14 @@ def _json_rows(
     check_clip_column(clip_column, names)
     rows = [[each.get(name) for name in names] for each in objects]
     name = names[chosen_column(names, rows, wanted)] if names else ""
+    no_clip = _empty_clip_cells(names)
     for each in map(_parsed, chain(first, others), count(1)):
-        yield (cells_named([name], each).get(name), each) if isinstance(each, dict) else (each, {})
+        yield (cells_named([name], each).get(name), no_clip | each) if isinstance(each, dict) else (each, {})
+
+
+def _empty_clip_cells(names: Sequence[str]) -> dict[str, object]:
+    """Returns a list's clip columns without values. A row that omits such a cell means the same as an empty one."""
+    return dict.fromkeys(headings_for(CLIP_COLUMNS, names))
 
 
 def _parsed(line: str, number: int) -> object:
@@ -135,6 +135,7 @@ def _table_rows(
     check_clip_column(clip_column, names)
     column = chosen_column(names, sample, wanted if names else None)
     shape = Shape(delimiter, width, column if column < width and _has_files(sample, column) else None)
+    no_clip = _empty_clip_cells(names)
     for row in islice(_filled(shape.rows(chain(first, others))), num_above, None):
         if names and any(row[width:]):
             say_once(
@@ -142,7 +143,7 @@ def _table_rows(
                 f"{delimiter!r} in it needs quotation marks."
             )
         if row != names:  # tables that were joined repeat their header
-            yield row[column] if column < len(row) else None, dict(zip(names, row, strict=False))
+            yield row[column] if column < len(row) else None, no_clip | dict(zip(names, row, strict=False))
 
 
 def _layout(samples: Mapping[str, Cells], suffix: str, wanted: str | None) -> tuple[str, int] | None:

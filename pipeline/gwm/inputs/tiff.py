@@ -8,7 +8,7 @@ from tifffile import TiffFile
 
 from gwm.common.limits import MAX_VIDEO_FRAMES
 from gwm_model.image_io.decoding import TIFF_MARK
-from gwm_model.image_io.tiff.layout import may_have_rows_as_pages, names_axes, read_layout
+from gwm_model.image_io.tiff.layout import may_have_positions, may_have_rows_as_pages, names_axes, read_layout
 from gwm_model.image_io.tiff.pages import find_pictures, num_imagej_frames, num_repeats_in_file
 from gwm_model.image_io.tiff.stream import TiffError, TiffStream
 
@@ -51,6 +51,21 @@ def is_stack_at_a_glance(file: BinaryIO, axes: str | None = None) -> bool | None
         if len(find_pictures(tiff, max_pages=MAX_CHANNELS + 1).directories) > MAX_CHANNELS:
             return True
     return None
+
+
+def describes_positions(file: BinaryIO) -> bool:
+    """Whether an open TIFF may have several stage positions. It answers within fixed time and memory."""
+    with suppress(TiffError), opened_tiff(file, MAX_TAG_BYTES) as tiff:
+        return may_have_positions(tiff)
+    return False
+
+
+def num_positions(file: BinaryIO, axes: str | None = None) -> int:
+    """Returns the number of an open TIFF's stage positions, or 0 if it is one video. Call it in the sandbox."""
+    if describes_positions(file):
+        with suppress(TiffError), opened_tiff(file) as tiff:
+            return len(read_layout(tiff, axes).positions)
+    return 0
 
 
 @contextmanager

@@ -19,10 +19,11 @@ from http import HTTPStatus
 from itertools import islice
 from threading import Thread
 from typing import Any, cast
+from urllib.parse import unquote
 
 from gwm.common.console import split_mark, without_logins, without_secrets
 from gwm.common.errors import BadUrlError, GwmError, ProxyError, UnitError, as_reason, missing_package
-from gwm.inputs.kinds import ARCHIVE_SUFFIXES, FIRST_BYTES, KINDS, is_web, member_at, suffix_of
+from gwm.inputs.kinds import ARCHIVE_SUFFIXES, FIRST_BYTES, KINDS, member_at, suffix_of
 from gwm.io.retries import is_transient
 from gwm.io.storage_errors import server_status
 
@@ -59,8 +60,17 @@ HARMLESS = re.compile(
     r"(?![\w.-]*(?i:sig|token|key|secret|pass|pwd|auth|cred|hash|session|code))[\w.-]{1,24}=(\d{0,12}|[a-z._-]{1,16})"
 )
 """A parameter that may be shown, as `w=640` or `format=jpg`. Any other may be a secret."""
-URL_IN_TEXT = re.compile(r"""\b\w+://[^\s"<>]*[^\s"<>'.,;:!?)\]]""")
-"""Matches a URL in a sentence, without the punctuation behind it."""
+SECRET = re.compile(
+    r"(.*[_.-])?(sig|key|pass|pwd|auth|authorization|jwt|hmac|hdnts|session|sid)_*"
+    r"|.*(signature|token|secret|passw(or)?d|credentials?|(api|access|auth|secret|rl)key|sess(ion)?[_-]?id)_*",
+    re.IGNORECASE,
+)
+"""Matches the parameters that are named like a signature, a token or a password, but not `author` or `keyword`."""
+PARAMETERS = re.compile(r"""([?#&])([^\s"<>#]+)""")
+"""Matches the query or the fragment of a URL in a text, or the rest of a query behind a space."""
+PARAMETER_NAME = re.compile(r"(?:^|[?#&;])([\w.-]{1,64})=")
+PUNCTUATION = "'.,;:!?)]"
+"""The characters that belong to the sentence if they end a URL."""
 
 
 def public_url(url: str) -> str:
@@ -81,11 +91,27 @@ def public_url(url: str) -> str:
     return f"{stem}~{digest}{base[len(stem) :]}"
 
 
-def with_public_urls(text: str) -> str:
-    """Returns a text in which each URL is its `public_url`."""
-    if is_web(text):  # it may have spaces
-        return public_url(text)
-    return URL_IN_TEXT.sub(lambda found: public_url(found[0]), without_logins(text))
+def without_credentials(text: str) -> str:
+    """Returns a text whose URLs have lost their logins, signatures and tokens, and nothing else."""
+    if "://" not in text:
+        return text
+    return PARAMETERS.sub(_without_secret_parameters, without_logins(text))
+
+
+def _without_secret_parameters(found: re.Match[str]) -> str:
+    """Returns a match of PARAMETERS without its secrets. A signature takes its expiry and the like with it."""
+    mark, query = found[1], found[2].rstrip(PUNCTUATION)
+    parameters = query.split("&")
+    if not any(map(_holds_secret, parameters)):
+        return found[0]
+    others = "&".join(each for each in _without_signature(parameters) if not _holds_secret(each))
+    return (mark + others if others else "") + found[2][len(query) :]
+
+
+def _holds_secret(parameter: str) -> bool:
+    """Whether a parameter is a secret, or its value is an encoded URL that has one."""
+    decoded = unquote(parameter)
+    return without_logins(decoded) != decoded or any(map(SECRET.fullmatch, PARAMETER_NAME.findall(decoded)))
 
 
 def is_signed(url: str) -> bool:
@@ -97,17 +123,21 @@ def is_signed(url: str) -> bool:
 
 def _unsigned(base: str, parameters: list[str]) -> list[str]:
     """Returns the query parameters that identify the file, without signatures and tokens."""
-
-    def without(names: re.Pattern[str], of: list[str]) -> list[str]:
-        return [each for each in of if not names.fullmatch(each.partition("=")[0])]
-
-    is_azure = any(each.startswith("sig=") for each in parameters)
-    parameters = without(SIGNING, without(AZURE_SIGNING, parameters) if is_azure else parameters)
-    others = without(TOKENS, parameters)
+    parameters = _without_signature(parameters)
+    others = _without(TOKENS, parameters)
     has_name = suffix_of(base) in KINDS.keys() | ARCHIVE_SUFFIXES or re.search(
         r"\d\d", posixpath.basename(base)
     )
     return others if has_name or any(map(NAMES_A_FILE.match, others)) else parameters
+
+
+def _without_signature(parameters: list[str]) -> list[str]:
+    is_azure = any(each.startswith("sig=") for each in parameters)
+    return _without(SIGNING, _without(AZURE_SIGNING, parameters) if is_azure else parameters)
+
+
+def _without(names: re.Pattern[str], parameters: list[str]) -> list[str]:
+    return [each for each in parameters if not names.fullmatch(each.partition("=")[0])]
 
 
 def fetch_all(

@@ -4,6 +4,7 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import filterfalse
 from typing import NamedTuple
 
 from gwm.common.errors import NothingToDoError
@@ -32,9 +33,11 @@ from gwm.formats.manifest import ShardEntry, input_key, input_versions, write_pa
 from gwm.formats.names import cutout_url, delete_image_files, delete_video, overlay_url
 from gwm.inputs.checksums import UNKNOWN
 from gwm.inputs.files import Contents, with_size
-from gwm.inputs.kinds import Source
+from gwm.inputs.kinds import Source, member_at
 from gwm.inputs.layouts import frames_by_video
 from gwm.inputs.metadata_files import described_members
+from gwm.inputs.positions import joined_as_begun
+from gwm.inputs.repeats import is_repeat
 from gwm.masks.chunks import Chunk, ImageChunk, VideoChunk
 from gwm.media.ffmpeg.index import VideoIndex
 from gwm.media.frames import FrameList, all_frames
@@ -137,7 +140,7 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
         for size in chunk_sizes(self._job):
             config = replace(self._config, chunk_images=size, frames=frames)
             if source.kind == "archive":
-                plans = self._plan_archive(source, whole, config)
+                plans = self._plan_archive(source, whole, config, begun)
             else:
                 plans = [attempted(self.name(), whole, partial(self._plan_video, source, config))]
             planned = {unit.unit for unit in all_units(plans)}
@@ -175,7 +178,9 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
             archive=archive,
         )
 
-    def _plan_archive(self, archive: Source, whole: Unit, config: SegmentConfig) -> list[Plan[Chunk]]:
+    def _plan_archive(
+        self, archive: Source, whole: Unit, config: SegmentConfig, begun: Sequence[ShardEntry]
+    ) -> list[Plan[Chunk]]:
         """Splits an archive's contents into units of work, grouped so that seeking to each group costs little."""
         contents, plans = opened(
             self.name(), whole, archive, config.decode, config.keep_columns, bool(config.frames)
@@ -183,10 +188,11 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
         contents = described_members(archive, contents, config.keep_columns, config.decode)
         whole.notes = [*contents.notes, *_numbered_image_notes(archive, contents, config)]
         plans += self._plan_archived_images(archive, contents, config.chunk_images)
-        for member in contents.members:
+        for member in joined_as_begun(archive, contents.members, {entry.source for entry in begun}):
             if member.kind != "image":
                 video = Unit(unit=input_unit([member], self._fingerprint), source=member.name)
-                plan_member = partial(self._plan_video, member, config, archive.name)
+                holder = archive.name if member_at(member.url) else None
+                plan_member = partial(self._plan_video, member, config, holder)
                 plans.append(attempted(self.name(), video, plan_member))
         return plans
 
@@ -195,9 +201,12 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
     ) -> list[Plan[Chunk]]:
         """Splits an archive's still images into chunks; returns a plan for each run of chunks that one worker reads."""
         images = [member for member in contents.members if member.kind == "image"]
+        # Apart, so that a further row in a metadata file changes no finished chunk.
+        groups = [*filterfalse(is_repeat, images)], [*filter(is_repeat, images)]
         chunks: list[Chunk] = [
-            self._image_chunk(images[start : start + chunk_images], archive.name, archive.name)
-            for start in range(0, len(images), chunk_images)
+            self._image_chunk(group[start : start + chunk_images], archive.name, archive.name)
+            for group in groups
+            for start in range(0, len(group), chunk_images)
         ]
         run_images = max(RUN_FRAMES, IMAGES_PER_SEEK_COST * contents.seek_cost)
         run_chunks = min(MOST_UNITS, 1 + run_images // chunk_images)

@@ -52,8 +52,8 @@ class WriteMaskShard(LastStage[MaskedChunk]):
         yield Outcome.of(chunk, "done", entry, reason=errors[0] if errors else "", num_noai=num_noai)
 
     def _without_misfits(self, chunk: Chunk, masks: list[MaskRow]) -> list[MaskRow]:
-        """Fails each image that has a kept value which its column cannot hold. Raises UnitError for such a video."""
-        reasons = [misfit(source, self.output.record.kept_types) for source in chunk.inputs]
+        """Fails each image whose kept value is unreadable or fits no column. Raises UnitError for such a video."""
+        reasons = [source.fault or misfit(source, self.output.record.kept_types) for source in chunk.inputs]
         if not any(reasons):
             return masks
         if isinstance(chunk, VideoChunk):

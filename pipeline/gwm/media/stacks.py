@@ -12,6 +12,7 @@ import numpy as np
 from gwm.common.errors import UnitError
 from gwm.inputs.files import shown
 from gwm.inputs.image_files import max_pixels_here, tiff_axes_here
+from gwm.inputs.positions import position_at
 from gwm.inputs.sandbox import allow_more_time
 from gwm.media.ffmpeg.index import SLOWEST_BYTES_PER_S, VideoIndex, check_num_frames, numbered
 from gwm.media.video_levels import frame_range, sampled_levels
@@ -29,6 +30,7 @@ class Stack:
     def __init__(self, url: str, file: BinaryIO) -> None:
         self._name = shown(url)
         self._file = file
+        self._position = position_at(url)
         with self._errors():
             self._reader = TiffReader(file, max_pixels_here())
 
@@ -37,7 +39,7 @@ class Stack:
         allow_more_time(self._file.seek(0, os.SEEK_END) / SLOWEST_BYTES_PER_S)
         with self._errors():
             check_num_frames(self._name, self._reader.num_imagej_frames())
-            return self._reader.layout(tiff_axes_here())
+            return self._reader.layout(tiff_axes_here(), self._position)
 
     def index(self) -> VideoIndex:
         """Returns the stack's index as a video, which says where the pages of each frame lie, and its time."""
@@ -46,7 +48,7 @@ class Stack:
         height_px, width_px = first.values.shape[:2]
         index = numbered(len(layout.frames), height_px, width_px)
         with self._errors():
-            times_s = self._reader.times_s(len(layout.frames))
+            times_s = self._reader.times_s(len(layout.frames), layout.series)
         if times_s is not None and len(times_s) > 1:
             usual_s = float(np.median(np.diff(times_s)))
             index = replace(index.at_rate(1 / usual_s), pts_s=times_s)

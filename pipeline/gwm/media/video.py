@@ -1,8 +1,10 @@
 """Reads videos in two steps: `probe` indexes the frames, and `decode_frames` decodes only the requested ones."""
 
+import configparser
 import math
+import posixpath
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from itertools import repeat
 from typing import BinaryIO
@@ -14,12 +16,13 @@ from av.video.frame import VideoFrame
 from av.video.reformatter import VideoReformatter
 from av.video.stream import VideoStream
 
-from gwm.common.errors import UnitError
+from gwm.common.errors import GwmError, UnitError
 from gwm.common.limits import MAX_ROW_CLIPS
+from gwm.common.text import text_of
 from gwm.inputs.files import frames_in_archive, open_input, present
 from gwm.inputs.frame_names import frames_among, is_reordered
 from gwm.inputs.image_files import look_at_image, value_range_here
-from gwm.inputs.kinds import Source, member_at
+from gwm.inputs.kinds import FrameSpan, Source, Span, member_at
 from gwm.inputs.tiff import is_tiff
 from gwm.io import storage
 from gwm.media.ffmpeg.index import PLAIN, Look, VideoIndex, check_limits, first_look, numbered, probe_file
@@ -27,6 +30,7 @@ from gwm.media.ffmpeg.pixels import upright
 from gwm.media.ffmpeg.streams import Reader, SeekPoint, errors_of, open_stream
 from gwm.media.stacks import Stack
 from gwm_model.image_io.tiff.layout import Frame
+from gwm_model.image_io.tiff.times import LONGEST_STEP_S, SHORTEST_STEP_S
 from gwm_model.image_io.value_range import Levels
 
 Frames = npt.NDArray[np.uint8]
@@ -57,20 +61,34 @@ def probe(source: Source) -> VideoIndex:
     Every command reads a video through its index, so this is where it must keep its limits.
     """
     if source.span_s is not None:
-        if not source.span_s[0] < source.span_s[1]:
-            raise UnitError(
-                f"the row of {source.name} has no start before an end, in seconds or as HH:MM:SS.mmm, or it "
-                f"has over {MAX_ROW_CLIPS:,} clips; decode.clip_column=none reads whole videos"
-            )
-        index = replace(probe(replace(source, span_s=None)), span_s=source.span_s)
-        if len(index.pts) and source.span_s[0] > (last_s := index.times_s[-1]):
-            raise UnitError(
-                f"{source.name} begins after its video's last frame, at {last_s:.3f} s: clips are in seconds"
-            )
-        return index
+        return _probe_clip(source, source.span_s)
     index = _probe_folder(source) if source.kind == "frames" else _probe_video(source)
     check_limits(source.name, len(index.pts), index.height_px, index.width_px)
     return index
+
+
+def _probe_clip(source: Source, span: Span) -> VideoIndex:
+    start, end = (span.start, span.stop) if isinstance(span, FrameSpan) else span
+    if not start < end:
+        form = (
+            "as whole numbers of frames" if isinstance(span, FrameSpan) else "in seconds or as HH:MM:SS.mmm"
+        )
+        raise UnitError(
+            f"the row of {source.name} has no start before an end, {form}, or it has over {MAX_ROW_CLIPS:,} clips; "
+            "decode.clip_column=none reads whole videos"
+        )
+    index = probe(replace(source, span_s=None))
+    if isinstance(span, FrameSpan):
+        if start >= len(index.pts):
+            raise UnitError(
+                f"{source.name} begins after its video's last frame, which is {len(index.pts) - 1}"
+            )
+        return replace(index, span_frames=range(int(start), int(min(end, len(index.pts)))))
+    if len(index.pts) and start > (last_s := index.times_s[-1]):
+        raise UnitError(
+            f"{source.name} begins after its video's last frame, at {last_s:.3f} s: clips are in seconds"
+        )
+    return replace(index, span_s=span)
 
 
 def _probe_video(source: Source) -> VideoIndex:
@@ -105,7 +123,19 @@ def _probe_folder(source: Source) -> VideoIndex:
         raise UnitError(
             f"{source.name} is neither a video or image that gwm reads, nor a folder of numbered images"
         )
-    return replace(numbered(len(urls), *look_at_image(urls[0])[0]), is_revised=is_reordered(files))
+    index = replace(numbered(len(urls), *look_at_image(urls[0])[0]), is_revised=is_reordered(files))
+    return index.at_rate(_stated_rate(source.url))
+
+
+def _stated_rate(folder: str) -> float | None:
+    """Returns the frame rate of a folder of frames, if MOTChallenge's seqinfo.ini beside it states one."""
+    info = configparser.ConfigParser(interpolation=None, strict=False)
+    with suppress(GwmError, configparser.Error, ValueError):  # the folder above may be out of reach
+        info.read_string(text_of(storage.read_if_present(storage.follow(folder, "../seqinfo.ini")) or b""))
+        is_described = info.get("Sequence", "imDir", fallback="img1") == posixpath.basename(folder)
+        rate = float(info.get("Sequence", "frameRate").replace(",", "."))
+        return rate if is_described and 1 / LONGEST_STEP_S <= rate <= 1 / SHORTEST_STEP_S else None
+    return None
 
 
 def fitted_size(

@@ -1,9 +1,10 @@
 """Reads regions of interest from polygons as text, mask images, LabelMe and COCO files, and folders of these."""
 
+import difflib
 import posixpath
 import re
 from collections import defaultdict
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from itertools import islice
 
@@ -14,8 +15,9 @@ from gwm.common.errors import GwmError, UnitError, as_gwm_error
 from gwm.common.limits import MAX_CORNERS
 from gwm.config import DecodeLimits
 from gwm.formats.rle import decode_mask, encode_mask
-from gwm.inputs.kinds import IMAGE_SUFFIXES, SIDE_FILES, stem_of, suffix_of
+from gwm.inputs.kinds import IMAGE_SUFFIXES, KINDS, SIDE_FILES, stem_of, suffix_of
 from gwm.inputs.legacy_names import escaped
+from gwm.inputs.repeats import without_row
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
 from gwm.labels.annotations import ExampleMask, read_annotations, read_by_label
@@ -33,6 +35,11 @@ LARGEST_FRACTION = 1.1
 """Coordinates up to this value are read as normalised, because tools let vertices lie slightly outside the image."""
 MOST_GREY = 0.2
 """A mask image gets a warning if a larger share of its non-black pixels is grey. Soft edges and JPEG cause less."""
+WORD = re.compile(r"\d+|[^\W\d_]+")
+LABEL_WORDS = frozenset(("mask", "roi", "ignore", "region", "regions", "zone", "zones"))
+"""The words that people add to a video's name when they name the file of its region."""
+LEAST_LIKENESS = 0.8
+"""Words that are at least so alike differ by a slip, as `entrence` does. `east` and `west` have 0.75."""
 
 
 def errors_of(option: str, spec: str) -> AbstractContextManager[None]:
@@ -67,7 +74,7 @@ def files_of(spec: str) -> dict[str, str]:
 
 def keys_of(name: str) -> Iterator[str]:
     """Yields candidate names of an input's region file: tails of its path, longest first, then of its parent paths."""
-    parts = name.split("/")
+    parts = without_row(name).split("/")
     for stop in range(len(parts), 0, -1):
         for path in ("/".join(parts[start:stop]) for start in range(stop)):
             yield from filter(None, (path, posixpath.splitext(path)[0]))
@@ -84,14 +91,45 @@ def key_for(name: str, keys: Container[str]) -> str:
     return next(iter(fitting), EVERY_INPUT)
 
 
-def unused_file_error(option: str, unused: str, without_file: str) -> GwmError:
-    """Returns the error for a region file that matches no input while an input has none: its name may be mistyped."""
-    return GwmError(
-        printable(
-            f"{option} has a file for {unused}, but no input has that name, and {without_file} has no file: name the "
-            "file like its video or folder, or move it away."
-        )
-    )
+def refuse_mistyped(option: str, unused: Collection[str], without_file: Iterable[str]) -> None:
+    """Raises GwmError if the name of a file that matches no input resembles that of an input without a file.
+
+    Any other unused file may be that of a camera without footage.
+    """
+    unused_words = {key: _words_of(key) for key in sorted(unused)}
+    for name in without_file if unused else ():
+        parts = _words_of(name)
+        for key, key_parts in unused_words.items():
+            paths = (parts[:stop] for stop in range(1, len(parts) + 1))
+            if any(all(map(_begins_like, reversed(path), reversed(key_parts))) for path in paths):
+                raise GwmError(
+                    printable(
+                        f"{option} has a file for {key}, but no input has that name, and {name} has no file: name "
+                        "the file like its video or folder, or move it away."
+                    )
+                )
+
+
+def _words_of(path: str) -> list[list[str]]:
+    """Returns the words and numbers of each part of a path, without case, separators, leading zeros and LABEL_WORDS."""
+    parts = (stem_of(part) if suffix_of(part) in KINDS else part for part in path.casefold().split("/"))
+    return [[word.lstrip("0") for word in WORD.findall(part) if word not in LABEL_WORDS] for part in parts]
+
+
+def _begins_like(name: Sequence[str], key: Sequence[str]) -> bool:
+    """Whether the words of an input's name begin with those of a file's, apart from slips."""
+    if not key:
+        return False
+    return "".join(name) == "".join(key) or (len(key) <= len(name) and all(map(_is_slip, name, key)))
+
+
+def _is_slip(word: str, other: str) -> bool:
+    """Whether two words are equal, or one is the other abbreviated or mistyped. Numbers and letters must be equal."""
+    shorter, longer = sorted((word, other), key=len)
+    if len(shorter) < 3 or shorter.isdecimal():
+        return word == other
+    is_alike = difflib.SequenceMatcher(None, word, other).ratio() >= LEAST_LIKENESS
+    return is_alike or longer.startswith(shorter) or sorted(word) == sorted(other)
 
 
 def say_rivals(option: str, names: Iterable[str], keys: Container[str]) -> None:
@@ -209,5 +247,7 @@ def _polygon(line: str, name: str, *, in_percent: bool) -> list[float]:
     numbers = [float(word.rstrip("%")) / (100 if in_percent else 1) for word in words]
     left, top, right, bottom, *others = numbers
     if not others and (right <= left or bottom <= top):
-        say_once(f"gwm: {printable(shown)}, which is read as two corners, not as x, y, width and height.")
+        raise UnitError(
+            f"{shown}, but a rectangle is its left, top, right and bottom edge, and not x, y, width and height"
+        )
     return numbers if others else [left, top, right, top, right, bottom, left, bottom]

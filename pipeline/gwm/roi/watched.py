@@ -101,7 +101,7 @@ class RegionsOfInterest:
             self.say_doubts(names)
 
     def check_names(self, inputs: Iterable[Source], limits: DecodeLimits, output: str) -> None:
-        """Raises GwmError if a folder of regions has a file that matches no input, while an input has no file.
+        """Raises GwmError if a folder of regions has a file whose name seems mistyped.
 
         The videos that the output has results of count too. The listing ends once every file has matched.
         """
@@ -112,17 +112,17 @@ class RegionsOfInterest:
         for name in {entry.source for entry in existing.table()} if existing else ():
             for keys in unused.values():
                 keys.difference_update(keys_of(name))
-        without_file: dict[str, str] = {}
+        without_file: dict[str, list[str]] = {option: [] for option in unused}
         for source in unpacked(inputs, limits, sys.maxsize):
             for option, keys in unused.items():
                 keys.difference_update(keys_of(source.name))
-                if key_for(source.name, self._by_option[option]) == EVERY_INPUT:
-                    without_file.setdefault(option, source.name)
+                has_file = key_for(source.name, self._by_option[option]) != EVERY_INPUT
+                if not has_file and len(without_file[option]) < MOST_LISTED:
+                    without_file[option].append(source.name)
             if not any(unused.values()):
                 return
-        for option, name in without_file.items():
-            if unused[option]:
-                raise files.unused_file_error(f"decode.{option}", min(unused[option]), name)
+        for option, names in without_file.items():
+            files.refuse_mistyped(f"decode.{option}", unused[option], names)
 
     def check_frames(self, inputs: Sequence[Source], limits: DecodeLimits, output: str) -> None:
         """Checks that the regions fit a few inputs' first frames. A clear misfit in a new output raises GwmError."""

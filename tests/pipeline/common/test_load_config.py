@@ -118,6 +118,7 @@ CLEAN = "videos: in\ndecode:\n  stride: 2\nestimate_flow:\n  gaps: [1, 2]\nprune
     [
         pytest.param(CLEAN.replace("\n", " \r\n").encode("utf-8-sig"), id="Notepad"),
         pytest.param(CLEAN.encode("utf-16"), id="PowerShell"),
+        pytest.param(f"# für Zürich\n{CLEAN}".encode("cp1252"), id="Windows-1252"),
         pytest.param(f"---\n# Café\n\n{CLEAN.replace('true', 'Yes')}...".encode(), id="marks and comments"),
         pytest.param(CLEAN.replace(":\n  ", ".").encode(), id="dotted keys"),
         pytest.param(f"{CLEAN}store:\n#  a: 1\nmax_frames: NULL\npart: ~".encode(), id="nothing given"),

@@ -115,9 +115,8 @@ def test_a_large_image_on_the_web(tiny_model: str, tmp_path: Path) -> None:
 def test_a_large_sidecar(tiny_model: str, tmp_path: Path) -> None:
     pack(tmp_path / "in/a.zip", {"a.png": IMAGE, "b.png": IMAGE, "b.json": b'{"caption": "kept"}'})
     write_zeros(tmp_path / "in/a.zip", "a.json", 300 * limits.MAX_SIDECAR_BYTES)
-    said, rows = rows_beside_a_good_image(tmp_path, tiny_model, "keep_columns=[caption]")
-    assert "over 1 MiB, so their keep_columns are empty" in said
-    assert rows["a.zip/a.png"]["mask_rle"]
+    _, rows = rows_beside_a_good_image(tmp_path, tiny_model, "keep_columns=[caption]")
+    assert "a.json cannot be read: it is larger than 1 MiB" in rows["a.zip/a.png"]["error"]
     assert [rows[f"a.zip/{name}.png"]["caption"] for name in "ab"] == [None, "kept"]
 
 

@@ -172,7 +172,7 @@ YAML = {
 def test_configurations(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     cases = {name: text.encode() for name, text in YAML.items()}
-    cases |= {"latin": "videos: \xe9".encode("latin-1"), "large": b"# " + b"x" * 2**21 + b"\nvideos: a\n"}
+    cases |= {"cyrillic": "videos: видео".encode("cp1251"), "large": b"# " + b"x" * 2**21 + b"\nvideos: a\n"}
     cases |= {"image": png()}
     check(Path("c.yaml"), {}, cases, lambda: load_config(PrepareConfig, "c.yaml", ["output=o"]))
     assert [path.name for path in tmp_path.iterdir()] == ["c.yaml"]  # nothing was executed

@@ -66,15 +66,14 @@ def test_a_row_of_a_metadata_file_may_name_several_files_or_use_another_column(
     assert captions(tmp_path, url_column="mine") == {"a.jpg": None, "b.jpg": None, "c.jpg": "one"}
 
 
-def test_metadata_at_the_end_of_a_long_tar_is_found_and_a_bad_one_is_named(
-    tmp_path: Path, capsys: Said
-) -> None:
+def test_metadata_at_the_end_of_a_long_tar_is_found_and_a_bad_one_is_named(tmp_path: Path) -> None:
     images = {f"{number:03d}.jpg": FRAMES[0] for number in range(60)}
     pack(tmp_path / "a.tar", images | {"metadata.csv": b"file_name,caption\n000.jpg,first\n"})
     assert captions(tmp_path / "a.tar")["a.tar/000.jpg"] == "first"
     pack(tmp_path / "b.zip", {"1.jpg": FRAMES[0], "metadata.parquet": b"nothing"})
-    assert captions(tmp_path / "b.zip") == {"b.zip/1.jpg": None}
-    assert "b.zip/metadata.parquet are left empty" in capsys.readouterr().err
+    archives = find_images(str(tmp_path / "b.zip"), archives=True)
+    (member,) = unpacked(archives, DecodeLimits(), 1, ["caption"])
+    assert "b.zip/metadata.parquet is not a Parquet file that can be read" in member.fault
 
 
 def test_masks_get_the_columns_of_a_zip_or_are_told_that_they_could(
@@ -181,7 +180,6 @@ CLIP = {f"clip/{number}.jpg": frame for number, frame in enumerate(FRAMES)}
 @pytest.mark.parametrize(
     ("others", "frames", "message"),
     [
-        ({"clip/0.json": b"{"}, True, "files in archives are damaged"),
         ({"a.jpg": FRAMES[0], "a.right.jpg": FRAMES[1]}, True, "the field jpg is read, and not right.jpg"),
         ({"clip/1.right.jpg": FRAMES[0]}, True, "images named like *.right.jpg are left out"),
         ({"clip/right_1.jpg": FRAMES[0]}, None, "images named like right_0.jpg are left out"),

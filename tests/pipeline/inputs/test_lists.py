@@ -15,7 +15,7 @@ from gwm.inputs.columns import column_of, types_of
 from gwm.inputs.parquet import ParquetReader
 from gwm.inputs.sources import find_images
 from gwm.io import storage
-from tests.helpers.input_files import Said, encoded, put
+from tests.helpers.input_files import Said, encoded, put, rows
 
 
 def test_a_folder_of_lists_with_their_columns(run_segment: Any, jpegs: list[bytes], tmp_path: Path) -> None:
@@ -31,12 +31,14 @@ def test_a_folder_of_lists_with_their_columns(run_segment: Any, jpegs: list[byte
     (lists / "5.csv").write_bytes(bytes(range(256)))
     (lists / "README.txt").write_text("Lists of photographs")
     done = run_segment(lists, "keep_columns=[id,quality]", "report.num_samples=4")
-    assert {key: (row["id"], row["input_quality"]) for key, row in done.by_key.items()} == {
-        "../photos/a.jpg": ("007", "high"),
-        f"{tmp_path}/photos/b.jpg": ("2", None),
-        "../photos/c.jpg": ("3", None),
-        "D": ("4", None),
-    }
+    kept = [(row["key"], row["id"], row["input_quality"]) for row in rows(str(done.output))]
+    assert sorted(kept) == [
+        ("../photos/a.jpg", "007", "high"),
+        ("../photos/a.jpg", "9", None),
+        ("../photos/c.jpg", "3", None),
+        (f"{tmp_path}/photos/b.jpg", "2", None),
+        ("D", "4", None),
+    ]
     assert (done.code, done.errors, done.summary["units"]["quarantined"]) == (2, {}, 1)
     assert "here is no" not in (done.output / "report.html").read_text()
 

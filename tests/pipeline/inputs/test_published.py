@@ -48,14 +48,33 @@ def test_braces_expand_as_in_webdataset(pattern: str, expected: str) -> None:
     assert expand_braces(pattern) == expected.split() == [*braceexpand.braceexpand(pattern)]
 
 
-def test_a_range_names_its_shards_and_says_which_are_missing(tmp_path: Path, capsys: Said) -> None:
+def test_a_missing_file_of_a_range_fails_until_it_is_there(tiny_model: str, tmp_path: Path) -> None:
+    for number in (0, 1):
+        pack(tmp_path / f"in/{number}.tar", {"a.jpg": FRAMES[0]})
+    masks = str(tmp_path / "masks")
+    command = ["segment", f"{tmp_path}/in/{{0..2}}.tar", masks, f"model={tiny_model}"]
+    assert main(command) == 2
+    assert "2.tar" in Path(masks, "report.html").read_text()
+    pack(tmp_path / "in/2.tar", {"a.jpg": FRAMES[0]})
+    assert main(command) == 0
+    assert [row["source"] for row in rows(masks)] == [f"{number}.tar/a.jpg" for number in range(3)]
+
+
+def test_braces_may_offer_a_choice_of_formats(tmp_path: Path) -> None:
+    put(tmp_path, {"a.jpg": FRAMES[0], "b.png": FRAMES[0]})
+    assert [each.name for each in find_images(f"{tmp_path}/{{a,b}}.{{jpg,png}}")] == ["a.jpg", "b.png"]
+
+
+def test_a_range_names_its_shards_and_then_the_missing_ones(tmp_path: Path) -> None:
     for name in ("train/s-00", "train/s-01", "train/s-03", "val/s-00", "test/s-00"):
         pack(tmp_path / f"{name}.tar", {"a.jpg": FRAMES[0]})
     found = find_images(f"{tmp_path}/{{train,val}}/s-{{00..01}}.tar", archives=True)
-    assert [each.name for each in found] == ["train/s-00.tar", "train/s-01.tar", "val/s-00.tar"]
-    assert (
-        "1 of the 4 files that the braces name are missing, such as val/s-01.tar" in capsys.readouterr().err
-    )
+    assert [each.name for each in found] == [
+        "train/s-00.tar",
+        "train/s-01.tar",
+        "val/s-00.tar",
+        "val/s-01.tar",
+    ]
     with web_server(b"") as server:
         on_web = [*find_images(f"{server.url}/s-{{08..09}}.tar", archives=True)]
     assert [(each.url, each.kind) for each in on_web] == [
@@ -146,9 +165,11 @@ def test_a_metadata_file_gives_the_columns_of_its_split(form: str, tmp_path: Pat
     assert "has no row for some files" in capsys.readouterr().err
 
 
-def test_a_metadata_file_in_a_code_page_is_refused_with_the_cause(tmp_path: Path) -> None:
+def test_a_metadata_file_is_read_in_the_western_code_page_and_refused_in_another(tmp_path: Path) -> None:
     put(tmp_path, {"a.jpg": FRAMES[0], "metadata.csv": "file_name,text\r\na.jpg,é\r\n".encode("cp1252")})
-    with pytest.raises(GwmError, match="line 2 is not UTF-8"):
+    assert [each.columns for each in find_images(str(tmp_path), keep_columns=["text"])] == [(("text", "é"),)]
+    put(tmp_path, {"metadata.csv": "file_name,text\r\na.jpg,кошка\r\n".encode("cp1251")})
+    with pytest.raises(GwmError, match="the text in its row 1 is neither Unicode nor Western"):
         [*find_images(str(tmp_path), keep_columns=["text"])]
 
 
@@ -241,13 +262,6 @@ def test_what_a_list_loses_is_said(content: str, message: str, tmp_path: Path, c
     put(tmp_path, {"list.csv": content})
     assert len([*find_images(str(tmp_path / "list.csv"))]) == 1
     assert capsys.readouterr().err.count(message) == 1
-
-
-def test_clips_in_frame_numbers_are_refused_unless_clips_are_turned_off(tmp_path: Path) -> None:
-    put(tmp_path, {"list.csv": "path,start_frame,end_frame\na.mp4,0,9\n"})
-    with pytest.raises(GwmError, match="give seconds in the columns start and end"):
-        list(find_images(str(tmp_path / "list.csv")))
-    assert len([*find_images(str(tmp_path / "list.csv"), limits=DecodeLimits(clip_column="none"))]) == 1
 
 
 def test_repeated_videos_are_reported_when_clips_are_turned_off(tmp_path: Path, capsys: Said) -> None:

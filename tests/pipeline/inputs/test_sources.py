@@ -119,8 +119,8 @@ def test_lists_as_other_programs_save_them(tmp_path: Path, name: str) -> None:
 @pytest.mark.parametrize(
     ("name", "content", "reason"),
     [
-        ("a.txt", "a.jpg\ncafé.jpg\n".encode("cp1252"), "line 2 is not UTF-8. Save it as UTF-8"),
-        ("a.csv", "path\na.jpg\n".encode("utf-16-le"), "line 1 is not UTF-8. Save it as UTF-8"),
+        ("a.txt", "a.jpg\nкошка.jpg\n".encode("cp1251"), "row 2 is neither Unicode nor Western"),
+        ("a.csv", b"PK\3\4\24\0\0\0", "line 1 is neither Unicode nor Western"),
         ("a.parquet", {"image": [{"bytes": b"x", "path": "a.jpg"}]}, "its column image holds images"),
     ],
 )

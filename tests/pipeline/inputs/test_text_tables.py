@@ -189,7 +189,7 @@ def test_clips_are_read_back(spans: list[tuple[float, float]]) -> None:
 @SEEDED
 @given(st.dictionaries(st.sampled_from(["clips", "start", "end"]), st.text("019:.,e+-[] ٣") | st.floats()))
 def test_any_cell_gives_an_input(row: dict[str, object]) -> None:
-    assert {clip.url for clip in clips_of(VIDEO, row, None)} == {VIDEO.url}
+    assert {clip.url for clip in clips_of(VIDEO, {"end": None} | row, None)} == {VIDEO.url}
 
 
 @pytest.mark.parametrize("name", ["list.csv", "list.jsonl", "list.parquet"])
@@ -242,8 +242,25 @@ def test_a_list_past_a_limit_is_refused(
         found(tmp_path, name, start + piece * count)
 
 
-@pytest.mark.parametrize(("encoding", "line"), [("utf-16", 1), ("utf-16-be", 1), ("cp1252", 3002)])
-def test_another_encoding_is_named_with_its_line(encoding: str, line: int, tmp_path: Path) -> None:
-    content = "path,caption\n" + "a.jpg,plain\n" * 3000 + "b.jpg,café\n"
-    with pytest.raises(GwmError, match=f"line {line} is not UTF-8. Save it as UTF-8"):
-        found(tmp_path, "a.csv", content.encode(encoding))
+@pytest.mark.parametrize("name", ["a.csv", "a.txt", "a.jsonl"])
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-be", "cp1252"])
+def test_a_list_from_windows_reads_like_a_clean_one(encoding: str, name: str, tmp_path: Path) -> None:
+    table = "path\tcaption\r\ncafé.jpg\tZürich\r\n"
+    text = '{"path": "café.jpg", "caption": "Zürich"}\r\n' if name == "a.jsonl" else table
+    (image,) = found(tmp_path, name, text.encode(encoding))
+    assert (image.name, image.columns) == ("café.jpg", (("caption", "Zürich"),))
+
+
+def test_an_unknown_encoding_matters_only_in_the_cells_that_are_used(tmp_path: Path) -> None:
+    content = "path,caption,place\n" + "a.jpg,plain,Москва\n" * 3000
+    assert [each.name for each in found(tmp_path, "a.csv", content.encode("cp1251"))] == ["a.jpg"]
+    for row, cell in (("b.jpg,кошка", "caption"), ("кошка.jpg,plain", "file name")):
+        with pytest.raises(GwmError, match=f"the {cell} in its row 3001 is neither Unicode nor Western"):
+            found(tmp_path, "a.csv", (content + row).encode("cp1251"))
+
+
+def test_accents_as_macos_stores_them_find_their_file(tmp_path: Path) -> None:
+    put(tmp_path, {"café.jpg": FRAMES[0]})
+    assert [each.name for each in found(tmp_path, "a.txt", "cafe\N{COMBINING ACUTE ACCENT}.jpg")] == [
+        "café.jpg"
+    ]

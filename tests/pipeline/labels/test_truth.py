@@ -133,9 +133,13 @@ def test_a_rotated_box_gives_the_box_around_it_and_no_outline(
     assert found.shape is None
 
 
-def test_the_masks_that_cvat_leaves_out_of_pascal_voc_get_a_warning(tmp_path: Path, capfd: Any) -> None:
-    read(write(tmp_path, VOC_FILES | {"labelmap.txt": "pig:::", "SegmentationObject/a.png": photograph()}))
-    assert "export COCO instead" in capfd.readouterr().err
+@pytest.mark.parametrize("below", ["", "Annotations"])
+def test_pascal_voc_from_cvat_is_refused_if_it_leaves_out_masks(below: str, tmp_path: Path) -> None:
+    assert read(write(tmp_path / "boxes", VOC_FILES | {"labelmap.txt": "pig:::"}) / below).counts
+    with_masks = VOC_FILES | {"SegmentationObject/a.png": photograph()}
+    assert read(write(tmp_path / "original", with_masks) / below).counts
+    with pytest.raises(GwmError, match=r"lacks the objects of .*a\.png.*export COCO instead"):
+        read(write(tmp_path / "masks", with_masks | {"labelmap.txt": "pig:::"}) / below)
 
 
 def pairing_with(name: str) -> Pairing:

@@ -85,7 +85,8 @@ def test_a_gap_after_the_first_packet_is_no_delay_of_the_decoder(tmp_path):
 
 
 def test_missing_time_stamps_are_known_as_such(tmp_path):
-    assert record(tmp_path / "a.h264", "libx264", range(5)).stamps == "none"
+    assert record(tmp_path / "a.h264", "libx264", range(5)).stamps == "all", "it states its rate"
+    assert record(tmp_path / "a.mjpeg", "mjpeg", range(5)).stamps == "none"
     assert record(tmp_path / "a.mpg", "libx264", range(30)).stamps == "all"
     index = record(tmp_path / "gap.mpg", "libx264", [*range(15), *range(200, 215)])
     assert (index.stamps, index.times_s[-1]) == ("some", pytest.approx(214 / 25))

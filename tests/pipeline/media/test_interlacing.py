@@ -26,8 +26,13 @@ def field_picture(number: int) -> np.ndarray:
     return picture
 
 
-def written(path: Path, codec: str, order: str, rotation_deg: int = 0) -> FrameList:
-    """Writes a video whose fields are in the `order` tff or bff; or with `prog`, their first ones as whole frames."""
+def written(
+    path: Path, codec: str, order: str, rotation_deg: int = 0, still: np.ndarray | None = None
+) -> FrameList:
+    """Writes a video whose fields are in the `order` tff or bff; or with `prog`, their first ones as whole frames.
+
+    A `still` picture takes the place of all fields.
+    """
     with av.open(str(path), "w") as container:
         flags = {} if order == "prog" else {"flags": "+ildct+ilme"}
         stream: Any = container.add_stream(codec, 25, options={"qmax": "2", "g": "3", **flags})
@@ -44,7 +49,9 @@ def written(path: Path, codec: str, order: str, rotation_deg: int = 0) -> FrameL
             if order != "prog":
                 later_rows = slice(int(order == "tff"), None, 2)
                 woven[later_rows] = field_picture(2 * number + 1)[later_rows]
-            frame = av.VideoFrame.from_ndarray(woven, "rgb24").reformat(format="yuv420p")
+            frame = av.VideoFrame.from_ndarray(woven if still is None else still, "rgb24").reformat(
+                format="yuv420p"
+            )
             frame.pts = number
             marking.vpush(frame)
             container.mux(stream.encode(marking.vpull()))
@@ -69,3 +76,13 @@ def test_interlaced_frames_show_their_first_field(
     assert np.abs(frames[:, 1].astype(int) - progressive[:, 1]).max() < 30  # the fields differ by 70
     assert np.median(np.abs(frames.astype(int) - progressive), axis=(0, 2, 3)).max() <= 1
     assert np.array_equal(interlaced.pick([4]).read(*SIZE, DecodeLimits())[0], frames[4])
+
+
+@pytest.mark.parametrize(("codec", "suffix"), [("libx264", ".mts"), ("mpeg2video", ".ts")])
+def test_progressive_frames_that_are_flagged_as_interlaced_keep_all_lines(
+    tmp_path: Path, codec: str, suffix: str
+) -> None:
+    wires = np.full((*SIZE, 3), 40, np.uint8)
+    wires[5::8] = 220  # the first field has none of them
+    frames = written(tmp_path / f"flagged{suffix}", codec, "tff", still=wires).read(*SIZE, DecodeLimits())
+    assert np.abs(frames[:, 1].astype(int) - wires[..., 1]).max() < 30

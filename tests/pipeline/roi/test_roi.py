@@ -81,6 +81,7 @@ def test_text_as_editors_save_it(end, encoding):
         ("10,10,50,10,90,10", "covers no pixel"),
         ("0,0,.5,.5;9,9,99,99", "one unit"),
         ("10%,20,50%,90", "percent"),
+        ("200,100,50,50", "width and height"),
         ("turned.png", "rotated by 90 degrees"),
         ("nan.json", "a corner is at nan"),
         ("fractions.json", "must be in pixels"),
@@ -97,7 +98,6 @@ def test_what_cannot_be_meant_is_refused(read, spec, cause):
     [
         ("100,100,1900,1000", "goes beyond"),
         ("10,10,90,90", "percent"),
-        ("200,100,50,50", "width and height"),
         ("0,0,200,0,0,150,200,150", "edges that cross"),
         ("square.png", "stretched"),
         ("painted.png", "not black and white"),
@@ -109,14 +109,14 @@ def test_what_is_in_doubt_is_said(read, spec, cause, capsys):
     assert cause in capsys.readouterr().err
 
 
-def test_a_file_that_matches_nothing_is_refused_while_an_input_has_none(monkeypatch):
+def test_a_mistyped_file_is_refused_while_its_input_has_none(monkeypatch):
     monkeypatch.setattr("gwm.roi.watched.MOST_LISTED", 1)
-    for name in ("gate", "shed"):
+    for name in ("gate", "yards"):
         write(f"roi/{name}.txt", "0,0,200,100")
-    with pytest.raises(GwmError, match=r"decode\.roi has a file for shed, .* yard\.png has no file"):
+    with pytest.raises(GwmError, match=r"decode\.roi has a file for yards, .* yard\.png has no file"):
         watched("roi")
     assert watched("roi", names=["gate.png"]).any(), "the files of other cameras do no harm"
-    assert watched("roi", names=["gate.png", "yard.png", "shed/1.png"]).any(), "a late input has that name"
+    assert watched("roi", names=["gate.png", "yard.png", "yards/1.png"]).any(), "a late input has that name"
 
 
 def test_doubts_about_several_inputs_and_options(capsys):
@@ -151,5 +151,4 @@ def test_zones_are_named_by_labels_or_files():
     assert np.array_equal(
         Zones.read("cameras/gaet.json", DecodeLimits(), ["a"]).masks("a", SIZE)["right"], RIGHT
     )
-    with pytest.raises(GwmError, match="a file for shed"):
-        names("others")
+    assert names("others") == [[], []], "the zones of a camera without footage"

@@ -14,6 +14,7 @@ from pycocotools import mask as coco
 from gwm.common.console import say_once
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
 from gwm.common.limits import MAX_EXAMPLES
+from gwm.common.text import text_of
 from gwm.config import AdaptConfig, DecodeLimits, SegmentConfig
 from gwm.formats.record import read_record
 from gwm.formats.rle import encode_mask
@@ -262,8 +263,8 @@ def _are_masks(folder: str, images: Sequence[str], texts: Sequence[str], limits:
         return False
     if any(sandboxed(limits, read_example_mask, folder, path).may_be_photograph for path in images):
         return False
-    names = [f'{posixpath.basename(path)}"'.encode(errors="replace") for path in images]
-    contents = (storage.read_bytes(url) for url in texts if suffix_of(url) == ".json")
+    names = [f'{posixpath.basename(path)}"' for path in images]
+    contents = (text_of(storage.read_bytes(url)) for url in texts if suffix_of(url) == ".json")
     return not any(name in content for content in contents for name in names)
 
 

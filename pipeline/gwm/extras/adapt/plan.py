@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
-from itertools import chain, islice
+from itertools import chain, filterfalse, islice
 
 from gwm.common.console import counted, say_once
 from gwm.common.errors import GwmError, as_gwm_error
@@ -32,6 +32,7 @@ from gwm.formats.record import DatasetRecord, read_record
 from gwm.inputs.files import READ_AT_ONCE
 from gwm.inputs.kinds import Source
 from gwm.inputs.recordings import recording_of
+from gwm.inputs.repeats import is_repeat
 from gwm.inputs.sources import Spread, find_images, unpacked
 from gwm.io import storage
 from gwm.labels.truth.pictures import Picture
@@ -94,7 +95,7 @@ def plan_learning(
 
     `sources` are the inputs that `images` names, if they were listed already.
     """
-    given = iter(inputs_of(config) if sources is None else sources)
+    given = inputs_of(config) if sources is None else filterfalse(is_repeat, sources)
     first = [*islice(given, READ_AT_ONCE)]
     masks, objects = labels = labels or read_examples(config)
     if objects:
@@ -141,7 +142,7 @@ def check_rerun(config: AdaptConfig, sources: Iterable[Source]) -> None:
     It writes nothing.
     """
     ownership.check_output(config.output, ADAPTATION)
-    first = [*islice(sources, READ_AT_ONCE)]
+    first = [*islice(filterfalse(is_repeat, sources), READ_AT_ONCE)]
     job, _ = open_job(config, read_examples(config).digest, first)
     job.check_output(unknown=["images"] * follow_inputs(job.output.url, config.images, first, writes=False))
     if has_model(job.output.url):
@@ -149,10 +150,11 @@ def check_rerun(config: AdaptConfig, sources: Iterable[Source]) -> None:
 
 
 def inputs_of(config: AdaptConfig | DistillConfig) -> Iterator[Source]:
-    """Lists the inputs that `images` names, in the same way as an earlier run into this output did."""
+    """Lists the inputs that `images` names, each once, in the same way as an earlier run into this output did."""
     begun = read_record(config.output) or DatasetRecord()
-    return find_images(
-        config.images, frames=config.frames, archives=True, limits=begun.list_options(config.decode)
+    limits = begun.list_options(config.decode)
+    return filterfalse(
+        is_repeat, find_images(config.images, frames=config.frames, archives=True, limits=limits)
     )
 
 

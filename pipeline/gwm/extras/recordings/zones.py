@@ -35,7 +35,7 @@ class Zones:
     def read(spec: str, limits: DecodeLimits, video_names: Iterable[str]) -> "Zones":
         """Reads the option `zones=`: inline polygons, which are numbered from 1, a file, or a folder of files.
 
-        GwmError if it cannot be read, or if one of its files applies to none of these videos while one has none.
+        GwmError if it cannot be read, or if the name of one of its files seems mistyped.
         """
         names = list(video_names)
         with files.errors_of("zones", spec):
@@ -53,8 +53,7 @@ class Zones:
             by_key = _read_zone_files(urls, limits, video_keys)
             unused = by_key.keys() - video_keys - {EVERY_INPUT}
             without_file = [name for name in names if files.key_for(name, by_key) == EVERY_INPUT]
-            if unused and without_file:
-                raise files.unused_file_error("zones", min(unused), without_file[0])
+            files.refuse_mistyped("zones", unused, without_file)
             zones = Zones(by_key)
             files.say_rivals("zones", names, by_key)
             without_zones = [name for name in names if not zones._keys_for(name)]

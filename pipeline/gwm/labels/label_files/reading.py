@@ -5,6 +5,7 @@ from collections.abc import Callable
 from typing import Any
 
 from gwm.common.limits import MAX_JSON_LABELS_BYTES, MAX_TEXT_LABELS_BYTES, size_in_words
+from gwm.common.text import text_of, why_unreadable
 from gwm.io import storage
 from gwm.labels.label_files.entries import LabelError, damaged_at, shown
 
@@ -23,22 +24,22 @@ def read_within(url: str, max_bytes: int) -> bytes:
 
 
 def read_text(url: str, max_bytes: int = MAX_TEXT_LABELS_BYTES) -> str:
-    """Returns the text of a file in UTF-8, with or without a byte-order mark."""
-    try:
-        text = read_within(url, max_bytes).decode("utf-8-sig")
-    except UnicodeDecodeError as error:
-        raise _not_unicode(error) from error
-    if "\0" in text:
-        raise LabelError("it has zero bytes, as UTF-16 and binary files do; save the file as UTF-8")
+    """Returns the text of a file that has at most this size."""
+    return checked_text(read_within(url, max_bytes))
+
+
+def checked_text(content: bytes) -> str:
+    """Returns the text of a file's content, all of which must be readable."""
+    text = text_of(content)
+    if reason := why_unreadable(text):
+        raise LabelError(reason)
     return text
 
 
 def read_json(url: str, object_hook: Callable[[dict[str, Any]], Any] | None = None) -> Any:
     """Parses a JSON file. `object_hook` is that of `json.loads`."""
     try:
-        return json.loads(read_within(url, MAX_JSON_LABELS_BYTES), object_hook=object_hook)
-    except UnicodeDecodeError as error:
-        raise _not_unicode(error) from error
+        return json.loads(read_text(url, MAX_JSON_LABELS_BYTES), object_hook=object_hook)
     except json.JSONDecodeError as error:
         start = error.doc[:START_BYTES].strip()
         if not start:
@@ -56,8 +57,3 @@ def ascii_start(url: str) -> str:
 def ascii_of(content: bytes) -> str:
     """Returns a file's ASCII characters, which tell its format, so that one in a wrong encoding is not overlooked."""
     return content.decode("ascii", "ignore").replace("\0", "")
-
-
-def _not_unicode(error: UnicodeDecodeError) -> LabelError:
-    line = error.object.count(b"\n", 0, error.start) + 1
-    return LabelError(f"line {line} is not text in UTF-8; save the file as UTF-8")

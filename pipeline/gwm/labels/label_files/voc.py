@@ -6,10 +6,12 @@ from xml.etree import ElementTree
 
 from gwm.labels.label_files.coco import MIN_POLYGON_NUMBERS, Polygons
 from gwm.labels.label_files.entries import Entry, LabelError, check_num_objects, damaged_at, is_set
-from gwm.labels.label_files.reading import ascii_of
+from gwm.labels.label_files.reading import ascii_of, checked_text
 from gwm.media.images import Size
 
 EDGES = ("xmin", "ymin", "xmax", "ymax")
+DECLARES_CODE_PAGE = re.compile(rb"""\s*<\?xml[^>]{,64}encoding\s*=\s*["'](?!utf)""", re.IGNORECASE)
+"""Matches the start of a file that names an encoding other than Unicode's, which the XML parser then applies."""
 
 
 class VocObject(NamedTuple):
@@ -56,7 +58,8 @@ def parse_voc(content: bytes) -> VocFile:
 def _parse_xml(content: bytes) -> ElementTree.Element:
     if "<!ENTITY" in ascii_of(content):
         raise LabelError("it defines XML entities")
-    stripped = content.lstrip()
+    source = content if DECLARES_CODE_PAGE.match(content) else checked_text(content)
+    stripped = source.lstrip()
     if not stripped:
         raise LabelError("it is empty")
     try:
@@ -65,13 +68,8 @@ def _parse_xml(content: bytes) -> ElementTree.Element:
         raise LabelError("it declares an encoding that cannot be read; save the file as UTF-8") from error
     except ElementTree.ParseError as error:
         line, column = error.position
-        lines_stripped = content.count(b"\n") - stripped.count(b"\n")
-        damage = damaged_at("XML", lines_stripped + line, column + 1)
-        if content.isascii():
-            raise damage from error
-        raise LabelError(
-            f"{damage}, or it is neither in UTF-8 nor in an encoding that it declares"
-        ) from error
+        lines_stripped = len(source.splitlines()) - len(stripped.splitlines())
+        raise damaged_at("XML", lines_stripped + line, column + 1) from error
 
 
 def _parse_object(element: ElementTree.Element, title: str, first_pixel: int) -> VocObject:

@@ -198,7 +198,6 @@ class _Reader:
     def _per_image(self, labels: Sequence[str], files: Sequence[str]) -> ObjectTruth:
         """Reads a file of Pascal VOC or LabelMe for each image. Only images that a split lists may lack one."""
         (split, chosen), empty = self.of_split(labels), list[ImageObjects]()
-        _warn_of_cvat_masks(files)
         lists = _image_sets(files)
         if listed := self._choose(lists) or "default" * ("default" in lists):  # as CVAT calls its only one
             root, known = lists[listed].rpartition("/ImageSets/")[0], {url[:-4]: url for url in labels}
@@ -206,6 +205,7 @@ class _Reader:
             split, chosen = listed, [*filter(None, own.values())]
             paths = (f"{root}/JPEGImages/{line}" for line in own if not own[line])
             empty = [ImageObjects(self._file(path) or path, [], url=self._file(path)) for path in paths]
+        self._refuse_cvat_masks(chosen)
         read = [*in_order(read_label_file, chosen)]
         images = [
             self._with_image(each.images[0], url) for each, url in zip(read, chosen, strict=True)
@@ -218,6 +218,19 @@ class _Reader:
         unlabelled = {url for url in images_among(files) if posixpath.dirname(url) in folders and not listed}
         ignored = {"images without a label file": len(unlabelled - {each.url for each in images})}
         return ObjectTruth(read[0].dataset if read else VOC, images, split, ignored=ignored)
+
+    def _refuse_cvat_masks(self, labels: Sequence[str]) -> None:
+        """Raises GwmError if CVAT's export of Pascal VOC, which has a labelmap.txt, has masks beside these labels."""
+        is_of_cvat = cache(lambda root: storage.exists(f"{root}/labelmap.txt"))
+        for url in labels:
+            root, _, name = url.rpartition("/Annotations/")
+            if not root or not is_of_cvat(root):
+                continue
+            if mask := self._file(f"{root}/SegmentationObject/{posixpath.splitext(name)[0]}.png"):
+                raise GwmError(
+                    f"{url} lacks the objects of {mask}, since CVAT's Pascal VOC has no boxes for masks and "
+                    "polygons: export COCO instead."
+                )
 
     def _with_image(self, image: ImageObjects, file: str) -> ImageObjects:
         """Finds the image of a label file. Its own name counts first, since renaming leaves the stated one behind."""
@@ -382,16 +395,6 @@ def _image_sets(files: Sequence[str]) -> dict[str, str]:
         if lists := [url for url in files if posixpath.dirname(url).endswith(folder)]:
             return {PurePosixPath(url).stem: url for url in lists}
     return {}
-
-
-def _warn_of_cvat_masks(files: Sequence[str]) -> None:
-    """CVAT's export of Pascal VOC has a labelmap.txt, and lists only the objects that were drawn as boxes."""
-    is_of_cvat = any(url.endswith("/labelmap.txt") for url in files)
-    if is_of_cvat and any("/SegmentationObject/" in url for url in files):
-        say_once(
-            "gwm: warning: CVAT's export of Pascal VOC has no boxes for masks and polygons, so these objects are "
-            "missing from the labels: export COCO instead."
-        )
 
 
 def _image_lists(folder: str) -> dict[str, str]:

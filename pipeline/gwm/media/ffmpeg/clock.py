@@ -18,7 +18,7 @@ Seconds = npt.NDArray[np.float64]
 Meaning = Literal["unknown", "start", "local_start", "end"]
 """What a container's recording time refers to. Its UTC offset is reliable only for `start` and `end`."""
 Stamps = Literal["all", "some", "none"]
-"""Which frames have a timestamp in the file. The others' times are estimated from the frame rate."""
+"""Which frames have a time that the file or the user states, by a timestamp or a frame rate. Others are estimated."""
 
 APPLE_DATE = "com.apple.quicktime.creationdate"
 DATE_TAGS = (APPLE_DATE, "creation_time", "date")

@@ -123,6 +123,8 @@ class VideoIndex:
     """How long the last frame is shown; 0 if the file does not say."""
     span_s: tuple[float, float] = (0.0, np.inf)
     """The start and end in seconds of the clip that a list row selects. `selected` keeps no frames outside it."""
+    span_frames: range | None = None
+    """The same for a clip that is given by its frames."""
 
     @property
     def times_s(self) -> npt.NDArray[np.float64]:
@@ -154,6 +156,8 @@ class VideoIndex:
         times_s = index.times_s
         start_s, end_s = max(decode.start_s, self.span_s[0]), min(decode.end_s or np.inf, self.span_s[1])
         first, stop = np.searchsorted(times_s + EARLY_FRAME_S, [start_s, max(start_s, end_s)])
+        if self.span_frames:
+            first, stop = max(first, self.span_frames.start), min(stop, self.span_frames.stop)
         return np.asarray(
             first + kept_frames(index.stamps_s[first:stop], stride=decode.stride, fps=decode.fps)
         )
@@ -227,6 +231,7 @@ def probe_file(url: str, name: str, file: BinaryIO, *, has_value_range: bool) ->
         kind, may_reorder = container.format.name, stream.codec_context.has_b_frames
         tick_s, number = float(stream.time_base or 0.0), stream.index
         start_s, stated = stated_start(container)
+        raw_stamps: Stamps = "all" if stream.codec_context.framerate else "none"
     listed = None if kind in UNTIMED_CONTAINERS else _listed(url, file, kind, number, may_reorder)
     is_usual = (
         "mp4" in kind and not first.interlaced_frame and listed and (listed.has_delay or not may_reorder)
@@ -254,7 +259,7 @@ def probe_file(url: str, name: str, file: BinaryIO, *, has_value_range: bool) ->
         start_s=_zero_s(index.pts_s, start_s),
         stated=stated,
         levels=sampled_levels(partial(_deep_frames, url, file)) if is_deep(first.format) else (),
-        stamps="none" if kind in RAW_STREAMS else index.stamps,
+        stamps=raw_stamps if kind in RAW_STREAMS else index.stamps,
     )
 
 

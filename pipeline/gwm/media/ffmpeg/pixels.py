@@ -36,6 +36,11 @@ SAME_AS_PLANES = ("yuv420p", "yuvj420p", "yuv422p", "yuvj422p", "yuv444p", "yuvj
 takes over three times as long."""
 WITH_ALPHA = {"vp8": "libvpx", "vp9": "libvpx-vp9"}
 """The decoders to use for WebM with transparency, which FFmpeg's built-in decoders ignore."""
+COMB_STEPS, LEAST_COMB_STEP = 6, 10
+"""In a comb, so many rows are in turn brighter and darker than the one above, by similar amounts over this one."""
+COMB_BLOCK_PX, MOST_COMB_PIXELS = 16, 12
+"""A frame is combed if a square of this side has more pixels in a comb. An object of 8 pixels that moves by 3 has 18,
+and a sharp photograph rarely 9."""
 
 
 def decoder_of(stream: VideoStream) -> Callable[[Any], Iterable[VideoFrame]]:
@@ -59,6 +64,25 @@ def _matrix_of(frame: VideoFrame) -> Colorspace | None:
     if frame.colorspace in WIDE_GAMUT_MATRICES:
         return Colorspace.BT2020
     return Colorspace.ITU709 if frame.height >= HD_LINES else Colorspace.ITU601
+
+
+def _is_combed(frame: VideoFrame) -> bool:
+    """Whether a frame's two fields show different moments. Camcorders flag progressive frames as interlaced too."""
+    grey = frame.reformat(format="gray", src_colorspace=_matrix_of(frame), interpolation=EXACT, threads=1)
+    rows = _as_array(grey.planes[0])
+    rising, falling = cv2.subtract(rows[1:], rows[:-1]), cv2.subtract(rows[:-1], rows[1:])
+    rising[1::2], falling[1::2] = (
+        falling[1::2],
+        rising[1::2].copy(),
+    )  # all steps of a comb are then in one of them
+    column = np.ones((COMB_STEPS, 1), np.uint8)
+    weakest = cv2.erode(rising, column) | cv2.erode(falling, column)
+    strongest = cv2.dilate(rising | falling, column)
+    in_comb = (weakest > LEAST_COMB_STEP) & (weakest > strongest // 2)
+    block = COMB_BLOCK_PX, COMB_BLOCK_PX
+    return bool(
+        cv2.boxFilter(in_comb.view(np.uint8), cv2.CV_16U, block, normalize=False).max() > MOST_COMB_PIXELS
+    )
 
 
 def _first_field(frame: VideoFrame) -> VideoFrame:
@@ -126,7 +150,7 @@ def upright(
     """
     has_alpha = any(component.is_alpha for component in frame.format.components)
     turns = quarter_turns(frame)
-    if frame.interlaced_frame and frame.height % 2 == 0:
+    if frame.interlaced_frame and frame.height % 2 == 0 and _is_combed(frame):
         frame = _first_field(frame)
     if is_deep(frame.format):
         frame = _in_8_bits(frame, levels)

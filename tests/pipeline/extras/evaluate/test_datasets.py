@@ -163,18 +163,20 @@ def test_files_as_windows_saves_them(layout: str, encoding: str, tmp_path: Path)
     assert read(tmp_path) == expected
 
 
-@pytest.mark.parametrize(
-    ("layout", "encoding"),
-    [
-        ("coco", "cp1252"),
-        ("voc", "cp1252"),
-        *(("cvat yolo", each) for each in ("cp1252", "utf-16", "utf-16-le")),
-    ],
-)
-def test_a_file_in_an_unstated_encoding_is_refused_for_that(
-    layout: str, encoding: str, tmp_path: Path
-) -> None:
-    save_as_windows_does(layout, encoding, write(tmp_path, LAYOUTS[layout]))
+@pytest.mark.parametrize("layout", ["coco", "voc", "cvat yolo"])
+@pytest.mark.parametrize("encoding", ["cp1252", "utf-16", "utf-16-le"])
+def test_files_need_not_state_the_encodings_of_windows(layout: str, encoding: str, tmp_path: Path) -> None:
+    expected = read(write(tmp_path, LAYOUTS[layout]))
+    save_as_windows_does(layout, encoding, tmp_path)
+    assert read(tmp_path) == expected
+
+
+@pytest.mark.parametrize("layout", ["coco", "voc", "cvat yolo"])
+def test_a_file_in_another_unstated_encoding_is_refused_for_that(layout: str, tmp_path: Path) -> None:
+    write(tmp_path, LAYOUTS[layout])
+    for name, text in LAYOUTS[layout].items():
+        if isinstance(text, str):
+            (tmp_path / name).write_bytes(text.replace("Kälber", "телята").encode("cp1251"))
     with pytest.raises(GwmError, match="UTF-8"):
         read(tmp_path)
 
