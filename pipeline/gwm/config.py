@@ -140,7 +140,7 @@ class FrameSelection(DecodeLimits):
     """Keep frames at this rate by presentation time instead (exclusive with stride > 1)."""
     frame_rate: float | None = None
     """The true frames a second of a time-lapse or a folder of frames, as 0.1 for one in ten seconds. All times follow
-    from it. The default is the video's own rate, and 24 for frames without times."""
+    from it. The default is the input's own rate. Without any, frames play at 24 a second, and get no times."""
     start_s: float = 0.0
     """Keep frames from this time on, in seconds as a player shows them."""
     end_s: float | None = None
@@ -371,7 +371,7 @@ class TrainConfig:
     """A flow dataset written by gwm prepare; or several, as a list [a,b], a pattern, or the folder that holds them."""
     output: str
     allow_unfinished: bool = False
-    """Use what exists of flow whose job was interrupted or lacks a part. The summary records that."""
+    """Use what exists of unfinished flow, or the checkpoint of an unfinished `initial_model`. The summary says so."""
     device: Device = "auto"
     """Where the segmenter is trained: auto uses GPUs if there are any; cpu or cuda forces the choice."""
     initial_model: str | None = None
@@ -440,6 +440,8 @@ class AdaptConfig:
     output: str
     model: str | None = None
     """A model to start from, as in gwm segment. By default, training starts from the pretrained backbone."""
+    allow_unfinished: bool = False
+    """Use the latest checkpoint if `model` is an unfinished training."""
     examples: str | None = None
     """Masks of some of the images, to which the model is then fitted: a folder of them, or a COCO file. Boxes
     in COCO, YOLO, Pascal VOC or LabelMe files teach the instance head."""
@@ -486,6 +488,8 @@ class DistillConfig:
     model: str | None = None
     """The teacher: a model with an instance head, named as in gwm segment. By default, one is trained on the
     videos, or with `examples`, builtin is fitted to them."""
+    allow_unfinished: bool = False
+    """Use the latest checkpoint if `model` is an unfinished training."""
     examples: str | None = None
     """Boxes or instance masks of a few images, in COCO, YOLO, Pascal VOC or LabelMe files. The teacher is first fitted
     to them, and the detector learns their classes."""
@@ -548,7 +552,7 @@ class SegmentConfig:
     flow: str | None = None
     """With refine.use_flow: a flow dataset of the same videos."""
     allow_unfinished: bool = False
-    """Use what exists of `flow` whose job was interrupted or lacks a part. The summary records that."""
+    """Use what exists of unfinished `flow`, or the checkpoint of an unfinished `model`. The summary says so."""
     device: Device = "auto"
     """Where the model runs: auto uses GPUs if there are any; cpu or cuda forces the choice."""
     merge: MergeConfig = MergeConfig()
@@ -700,7 +704,7 @@ class EvaluateConfig:
     """With model: the flow dataset whose stored frames are segmented, or with refine.use_flow, only its flow."""
     output: str
     allow_unfinished: bool = False
-    """Use what exists of masks or flow whose job was interrupted or lacks a part. The summary records that."""
+    """Use what exists of unfinished masks or flow, or a checkpoint of an unfinished `model`. The summary says so."""
     device: Device = "auto"
     """With model: where it runs; auto uses GPUs if there are any; cpu or cuda forces the choice."""
     protocol: str = "label_free"
@@ -750,7 +754,7 @@ class ExportConfig:
     .parquet file for counts, videos, events, tracks and objects; a folder or bucket prefix for the others. The format
     parquet takes a .parquet file or a folder."""
     allow_unfinished: bool = False
-    """Use what exists of masks or flow whose job was interrupted or lacks a part. The summary records that."""
+    """Use what exists of unfinished masks or flow, or a checkpoint of an unfinished `model`. The summary says so."""
     min_quality: float = 0.0
     """Masks of a lower quality, which is their sharpness from 0 to 1, are left out."""
     min_object_score: float | None = None
@@ -795,6 +799,8 @@ class ServeConfig:
 
     model: str | None = None
     """A model, as in gwm segment; by default, the built-in model."""
+    allow_unfinished: bool = False
+    """Use the latest checkpoint if `model` is an unfinished training."""
     host: str = "127.0.0.1"
     """The address to listen on. The default accepts only local connections; 0.0.0.0 accepts those of other machines."""
     port: int = 8000

@@ -77,6 +77,7 @@ PRINTED_BY: Mapping[str, tuple[str, ...]] = {
     "formats/migrate.py tracks.num_objects": ("segment",),
     "formats/model.py": ("segment", "evaluate", "serve"),
     "formats/model.py segmenter.backbone segmenter.architecture": ("train", "adapt"),
+    "formats/output_kinds.py initial_model allow_unfinished": ("train",),
     "formats/record.py": JOBS,
     "inputs/": JOBS,
     "inputs/ keep_columns": ("segment",),

@@ -23,6 +23,7 @@ PAPER = f"--config {RELEASED.parents[1]}/conf/paper/cpu/train.yaml segmenter.bac
 SMALL_PAPER = f"{PAPER} {SHORT} {SMALL} segmenter.hidden_channels=16 segmenter.reduced_channels=16"
 CLIPS = f"{FLOW} decode.clip_frames=4 skip_motionless=false"
 JOBS = f"{DIS} decode.short_side_px=32"
+UNFINISHED = "allow_unfinished=true"
 BUILTIN = "model=builtin precision=float32"
 
 
@@ -37,7 +38,7 @@ class Row:
     tier: str = "variant"
     """`quick` for the default tier, `variant`, or `slow` for what needs a published network."""
     advice: str = ""
-    """The option that a refusal advises."""
+    """The options that a refusal advises."""
     left_out: tuple[str, ...] = ()
     """The videos whose frames may have been misread, so that an export of images leaves them out."""
     also_reads: tuple[str, ...] = ()
@@ -85,7 +86,7 @@ FOLDERS = [
     Folder("fb2ae98", "s3://released", [
         Row(f"prepare @videos @flow {FLOW} decode.clip_frames=8", tier="quick"),
         Row("train @flow @model --config @train.yaml", advice="initial_model=@model"),
-        Row("train @flow @half --config @train.yaml", tier="quick", advice="initial_model=@half"),
+        Row("train @flow @half --config @train.yaml", tier="quick", advice=f"initial_model=@half {UNFINISHED}"),
         Row("segment @photos @masks model=@model write_objects=true chunk_images=4", tier="quick"),
         Row("segment @videos @video-masks model=@model write_files=false chunk_images=8"),
     ]),
@@ -99,7 +100,7 @@ FOLDERS = [
     Folder("ff6732b", "/tmp/sig", [Row("segment @photos @signed-masks model=@model")], FIRST_INPUTS),
     Folder("b34fb3d", "s3://released-b34fb3d", [
         Row("train @flow @model --config @train.yaml", tier="slow", advice="initial_model=@model"),
-        Row("train @flow @half --config @train.yaml", tier="slow", advice="initial_model=@half"),
+        Row("train @flow @half --config @train.yaml", tier="slow", advice=f"initial_model=@half {UNFINISHED}"),
         Row("segment @corpus @masks model=@model keep_columns=[txt] precision=int8", tier="slow"),
         Row("segment @videos/scene-0.mp4 @half-masks model=@model chunk_images=4 precision=float32", tier="slow"),
         Row("segment @videos/scene-0.mp4 @half-learned", tier="slow"),
@@ -122,7 +123,7 @@ FOLDERS = [
     Folder("5e56342", "s3://released-5e56342", [
         Row(f"prepare @videos @flow {FLOW} max_frames=16"),
         Row("train @flow @model --config @train.yaml", tier="slow", advice="initial_model=@model"),
-        Row("train @flow @half --config @train.yaml", tier="slow", advice="initial_model=@half"),
+        Row("train @flow @half --config @train.yaml", tier="slow", advice=f"initial_model=@half {UNFINISHED}"),
         Row("segment @videos/a.mp4 @masks model=@model precision=float32 decode.stride=10", tier="slow",
             has_same_masks=True),
         Row("segment @videos @recording write_objects=true chunk_images=32", tier="slow"),
@@ -130,7 +131,7 @@ FOLDERS = [
     Folder("4e627ee7", "s3://released-4e627ee7", [
         Row(f"prepare @videos @flow {FLOW} max_frames=8"),
         Row("train @flow @model --config @train.yaml", tier="slow", advice="initial_model=@model"),
-        Row("train @flow @half --config @train.yaml", tier="slow", advice="initial_model=@half"),
+        Row("train @flow @half --config @train.yaml", tier="slow", advice=f"initial_model=@half {UNFINISHED}"),
         Row("segment @photos @masks model=@model precision=float32", tier="slow", has_same_masks=True),
     ]),
     Folder("b294a060/outputs", "/ROOT", [
@@ -167,7 +168,7 @@ FOLDERS = [
     ], FIRST_MODEL),
     Folder("557ec1a1", "/tmp", [
         Row(f"train @flow-of-5e @paper-half {PAPER} segmenter.height_px=84 segmenter.width_px=56", tier="slow",
-            advice="initial_model=@paper-half"),
+            advice=f"initial_model=@paper-half {UNFINISHED}"),
     ], {"flow-of-5e": "5e56342/flow"}),
     Folder("3b078746", LATEST_ROOT, [
         Row(f"prepare @videos @flow {CLIPS}", 0),
@@ -183,12 +184,23 @@ FOLDERS = [
         Row("segment @camera @cameras model=@model fast_path=true precision=float32 chunk_images=128 "
             "write_files=false", 0, tier="slow"),
         Row(f"train @sampled-flow @model {DEFAULT}", 0, tier="slow"),
-        Row(f"train @sampled-flow @killed-model {DEFAULT}", tier="slow", advice="initial_model=@killed-model"),
+        Row(f"train @sampled-flow @killed-model {DEFAULT}", tier="slow",
+            advice=f"initial_model=@killed-model {UNFINISHED}"),
         Row(f"train @sampled-flow @paper {SMALL_PAPER}", 0, tier="slow"),
         Row(f"train @sampled-flow @killed-paper {SMALL_PAPER}", tier="slow",
-            advice="initial_model=@killed-paper"),
+            advice=f"initial_model=@killed-paper {UNFINISHED}"),
         Row("distill @discs @detector examples=@boxes.json use_teacher=false num_steps=2 batch_size=2 max_frames=2", 0),
     ]),
+    Folder("ae297cf5", "/tmp/released-ae297cf5", [
+        # A later job over another folder was interrupted during its checks.
+        Row(f"prepare @videos/b @finished {JOBS}", 0),
+        Row(f"prepare @videos/a @repeated-part {JOBS} part=2/2", 0),
+        # Both parts had finished when videos were added, and only the first has run since.
+        Row(f"prepare @videos/a @half-parts {JOBS} part=2/2", 1),
+        Row(f"prepare @videos/a @killed-part {JOBS} part=1/2", 1),
+        # The later job, over days/day2, had frames=true.
+        Row(f"segment @days/day1 @shared {TINY} write_files=false", 0),
+    ], {"videos": "557ec1a1/jobs/videos", "days": "3b078746/days", "tiny-model": "3b078746/tiny-model"}),
 ]
 # fmt: on
 ROWS = [(folder, row) for folder in FOLDERS for row in folder.rows]

@@ -40,7 +40,7 @@ SMALL_UNET = (
 )
 REFUSAL = re.compile(
     r"gwm: (\S+) was made by an earlier gwm and stays readable, but cannot be continued: choose a new output"
-    r"(?:, and add (\S+) to keep what it has learned)?\.\n"
+    r"(?:, and add (\S+(?: allow_unfinished=true)?) to keep what it has learned)?\.\n"
 )
 
 
@@ -95,7 +95,7 @@ def run(root: str, capfd: pytest.CaptureFixture[str]) -> Run:
         words = [word.replace("@", f"{root}/") for word in line.split()]
         if words[0] not in ("prepare", "export", "verify"):
             words.append("report.num_samples=0")
-        if words[0] in ("train", "evaluate", "export"):
+        if words[0] in ("evaluate", "export") or (words[0] == "train" and "initial_model=" not in line):
             words.append("allow_unfinished=true")
         capfd.readouterr()
         say_once.cache_clear()
@@ -173,7 +173,7 @@ def test_a_model_with_a_highest_frame_loss_is_trained_on_with_todays_objective(t
 def test_the_table_has_every_stored_output() -> None:
     listed = {folder.path_of(row) for folder, row in ROWS} | {LATEST / "tiny-model"}
     assert [record for record in RELEASED.rglob("dataset.json") if listed.isdisjoint(record.parents)] == []
-    assert len({folder.stored.partition("/")[0] for folder, _ in ROWS}) == 12
+    assert len({folder.stored.partition("/")[0] for folder, _ in ROWS}) == 13
 
 
 @pytest.mark.parametrize(("folder", "row"), cases(of_command("prepare")))
@@ -266,7 +266,8 @@ def test_the_originals_of_masks_are_found_unless_they_were_misread(row: Row, roo
 @pytest.mark.parametrize(("folder", "row"), cases(MODELS))
 def test_models_and_checkpoints_segment(row: Row, root: str, run: Run) -> None:
     before = versions_of(f"{root}/{row.output}")
-    summary = run(f"segment {LATEST}/photos @new model=@{row.output} write_files=false").summary
+    allowed = "allow_unfinished=true" * ("allow_unfinished" in row.advice)
+    summary = run(f"segment {LATEST}/photos @new model=@{row.output} write_files=false {allowed}").summary
     assert (summary["images"], summary["errors"]) == (3, 0)
     assert versions_of(f"{root}/{row.output}") == before
 

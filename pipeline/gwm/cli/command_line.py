@@ -21,13 +21,16 @@ from gwm.common.load_config import (
 )
 from gwm.config import DecodeLimits
 from gwm.formats import kept_options
-from gwm.formats.dataset import kind_of
+from gwm.formats.dataset import Dataset, kind_of
+from gwm.formats.job_states import inputs_path
 from gwm.formats.output_kinds import check_kind
 from gwm.inputs.files import is_there
 from gwm.inputs.kinds import IMAGE_SUFFIXES, VIDEO_SUFFIXES, is_web
+from gwm.inputs.search import input_root
 from gwm.inputs.sources import find_images, matched_by
 from gwm.inputs.tables import LIST_SUFFIXES
 from gwm.io import storage
+from gwm.resume.moves import follow_move
 
 MEDIA_COMMANDS = ("prepare", "adapt", "distill", "segment")
 """Commands that read the user's own images and videos."""
@@ -69,7 +72,7 @@ def read_config(
     config = load_config(CONFIGS[command], path, words, {**options, **derived})
     if is_here:
         _refuse_mistakes(command, config)
-        if kept := _kept_from_last_run(config, left_out(command, config, path, words, options)):
+        if kept := _kept_from_last_run(command, config, left_out(command, config, path, words, options)):
             config = load_config(CONFIGS[command], path, words, {**options, **derived, **kept})
     if has_no_output:
         inform(f"gwm: no output was named, so results go to {config.output}.")
@@ -87,17 +90,26 @@ def left_out(
     return kept_options.kept_values(config).keys() - given
 
 
-def _kept_from_last_run(config: Any, names: set[str]) -> Options:
-    """Returns the values that the output's last run had for some options, where these differ from the config's."""
+def _kept_from_last_run(command: str, config: Any, names: set[str]) -> Options:
+    """Returns the values that the job's last run had for some options, where these differ from the config's."""
     if not names:
         return NO_OPTIONS
     defaults = kept_options.kept_values(config)
-    recorded = kept_options.recorded_options(config.output, names)
+    recorded = kept_options.recorded_options(config.output, _inputs_as_recorded(command, config), names)
     kept = {name: value for name, value in recorded.items() if value != defaults[name]}
     if kept:
         shown = " ".join(f"{name}={json.dumps(value)}" for name, value in kept.items())
         inform(f"gwm: {config.output} keeps {shown} from its last run.")
     return kept
+
+
+def _inputs_as_recorded(command: str, config: Any) -> str:
+    """Returns the name under which a job's output knows its inputs, even if they have moved since."""
+    spec = input_of(command, config)
+    output = Dataset.found(config.output)
+    if output and not kept_options.read_options(output.url, inputs_path(spec, output.root)):
+        output = follow_move(output, spec, config.decode, output.read_manifest, writes=False)
+    return inputs_path(spec, (output and output.root) or input_root(spec))
 
 
 def _ending(command: str, values: dict[str, Any]) -> str:

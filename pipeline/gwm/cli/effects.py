@@ -206,9 +206,8 @@ NEEDS: Mapping[str, Table] = {
         "report": [NO_TRACKS],
     },
     "export": {
-        "format masks flow model output zones metres_per_px": [],
+        "format masks flow model output allow_unfinished zones metres_per_px": [],
         f"images {READING} {COLUMNS}": [NO_MODEL],
-        "allow_unfinished": [NO_MODEL],
         "min_quality": [MASKS],
         "min_object_score": [MASKS, NO_EVENTS],
         "min_confidence": [MASKS, HEAD_ON_FRAMES],

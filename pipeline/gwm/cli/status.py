@@ -13,9 +13,8 @@ from rich.table import Table
 
 from gwm.common.console import print_result, printable, without_secrets
 from gwm.common.errors import GwmError
-from gwm.engine.liveness import HEARTBEAT_S, SECONDS_BETWEEN_LOOKS, SILENT_AFTER_S, may_be_alive
-from gwm.engine.marking import inputs_url
-from gwm.formats.job_states import JobState, missing_parts, read_states
+from gwm.engine.liveness import HEARTBEAT_S, SECONDS_BETWEEN_LOOKS, SILENT_AFTER_S, age_s, may_be_alive
+from gwm.formats.job_states import JobState, inputs_url, missing_parts, read_states
 from gwm.formats.record import read_record
 from gwm.io import storage
 from gwm.resume.shares import parse_part
@@ -59,6 +58,7 @@ def show_outputs(urls: Sequence[str]) -> None:
 def output_status(url: str) -> list[Line]:
     """Returns the rows of an output's jobs, and of the parts that they lack. Raises GwmError if it has no job."""
     jobs, silent = _watched_states(url)
+    jobs = [job for job in jobs if job.has_begun or (may_be_alive(job) and job not in silent)]
     if not jobs:
         raise GwmError(
             f"{without_secrets(storage.absolute(url))} has no state of a job, so no command has started there."
@@ -69,7 +69,8 @@ def output_status(url: str) -> list[Line]:
     rows = [(job, "finished") for job in jobs if job.state == "finished"]
     rows += [(job, "not started") for job in missing_parts(jobs)]
     rows += [(job, "interrupted") for job in jobs if job.state != "finished" and not may_be_alive(job)]
-    rows += [(job, _silence(job)) for job in silent]
+    rows += [(job, "damaged") for job in jobs if job.state == "damaged"]
+    rows += [(job, _silence(job)) for job in jobs if job in silent]
     rows += [(job, "running") for job in jobs if may_be_alive(job) and job not in silent]
     is_shared = len({inputs_url(job, root) for job in jobs} - {""}) > 1
     lines = {}
@@ -85,7 +86,7 @@ def _watched_states(url: str) -> tuple[list[JobState], list[JobState]]:
     A recent time in a state spares the watching. An old one proves nothing, because the clocks may differ.
     """
     jobs = read_states(url)
-    silent = [job for job in jobs if may_be_alive(job) and abs(_age_s(job)) > SILENT_AFTER_S]
+    silent = [job for job in jobs if may_be_alive(job) and abs(age_s(job)) > SILENT_AFTER_S]
     end_s = time.monotonic() + WATCHED_S
     while silent and time.monotonic() < end_s:
         time.sleep(SECONDS_BETWEEN_LOOKS)
@@ -94,12 +95,8 @@ def _watched_states(url: str) -> tuple[list[JobState], list[JobState]]:
     return jobs, silent
 
 
-def _age_s(job: JobState) -> float:
-    return time.time() - float(job.progress.get("updated", 0))
-
-
 def _silence(job: JobState) -> str:
-    return f"silent for {max(_age_s(job), WATCHED_S):.0f} s"
+    return f"silent for {max(age_s(job), WATCHED_S):.0f} s"
 
 
 def _line(url: str, job: JobState, state: str, inputs: str = "") -> Line:

@@ -1,25 +1,24 @@
 """Keeps a command from using half the result of the job before it.
 
 The command waits as long as a job's state keeps changing, and refuses an output in which a job has died or lacks a
-part. An output without any state counts as finished.
+part, and a training that has stopped. An output without any state counts as finished.
 """
 
 import time
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any
 
 from gwm.common.console import printable, say, without_secrets
 from gwm.common.errors import GwmError
 from gwm.engine.liveness import SECONDS_BETWEEN_LOOKS, SILENT_AFTER_S, running_elsewhere
-from gwm.engine.marking import inputs_url
 from gwm.formats.dataset import kind_of
 from gwm.formats.flow_reader import flow_dataset_urls
-from gwm.formats.job_states import FOLDER, JobState, read_states, state_url, unfinished_jobs
+from gwm.formats.job_states import FOLDER, JobState, inputs_url, read_states, state_url, unfinished_jobs
 from gwm.formats.output_kinds import KINDS
 from gwm.formats.record import read_record
 from gwm.inputs.kinds import is_web
 from gwm.io import storage
-from gwm.tracking.registered_model import is_named, is_unfinished
+from gwm.tracking.registered_model import is_named, is_unfinished, unfinished_error
 
 RESUMING = ("train", "segment", "adapt", "distill")
 """A rerun of these commands keeps the model that it began with, so only their first run waits for it."""
@@ -28,26 +27,29 @@ RESUMING = ("train", "segment", "adapt", "distill")
 def wait_for_earlier_jobs(command: str, config: Any) -> list[str]:
     """Waits for the jobs that still write a command's flow, masks or model. Raises GwmError if they do not finish.
 
-    Returns the unfinished flow and masks that the command takes with `allow_unfinished`.
+    Returns the unfinished flow, masks and trainings that the command takes with `allow_unfinished`.
     """
     outputs: list[str] = []
     models: list[str] = []
+    begun_with: list[str] = []
     with suppress(GwmError):  # the command names such a fault itself, in its own order
         is_resumed = command in RESUMING and kind_of(config.output) is not None
+        if is_resumed:
+            begun_with = [*{url: None for job in read_states(config.output) for url in job.unfinished_inputs}]
         if is_resumed and command == "train":  # it also keeps the flow that it began with
-            return [*{url: None for job in read_states(config.output) for url in job.unfinished_inputs}]
+            return begun_with
         outputs = _outputs_read(config)
         models = [] if is_resumed else _trainings_read(config)
+        begun_with = [url for url in begun_with if kind_of(url) == "model"]
     is_allowed = getattr(config, "allow_unfinished", False)
     unfinished = [url for url in outputs if not wait_for_output(url, allow_unfinished=is_allowed)]
     for url in models:
-        # Whoever names a stopped training means its checkpoint. Whoever has waited for it meant its model.
-        if _wait_for(url).was_running and is_unfinished(url) and not is_allowed:
-            raise GwmError(
-                f"The training in {url} has stopped before its end: run it again to finish it, or repeat this command "
-                "to use its latest checkpoint."
-            )
-    return unfinished
+        _wait_for(url)
+        if is_unfinished(url):
+            if not is_allowed:
+                raise unfinished_error(url)
+            unfinished.append(storage.absolute(url))
+    return [*unfinished, *begun_with]
 
 
 def wait_for_output(url: str, *, allow_unfinished: bool) -> bool:
@@ -55,26 +57,26 @@ def wait_for_output(url: str, *, allow_unfinished: bool) -> bool:
 
     Raises GwmError if they are not, unless that is allowed.
     """
-    jobs = _wait_for(url).jobs
+    jobs = _wait_for(url)
     unfinished = unfinished_jobs(jobs)
     if not unfinished:
         return True
     record = read_record(url)
-    cause = (
-        f"{without_secrets(url)} is unfinished, because {_cause(unfinished, record.root if record else '')}"
+    if damaged := [job for job in unfinished if job.state == "damaged"]:
+        file = without_secrets(state_url(url, damaged[0].file))
+        cause = f"may be unfinished, because the state of one of its jobs cannot be read ({file})"
+        finish, give_up = "delete that file and run the job again", ""
+    else:
+        cause = f"is unfinished, because {_cause(unfinished, record.root if record else '')}"
+        finish, give_up = "run that command to finish it", _how_to_give_up(url, unfinished[0], jobs)
+    if allow_unfinished:
+        say(f"gwm: {without_secrets(url)} {cause}. Only what exists is used.")
+        return False
+    if record and record.is_closed:
+        finish = "finish it with the gwm that began it"
+    raise GwmError(
+        f"{without_secrets(url)} {cause}: {finish}, or use what exists with allow_unfinished=true.{give_up}"
     )
-    if not allow_unfinished:
-        finish = (
-            "finish it with the gwm that began it"
-            if record and record.is_closed
-            else "run that command to finish it"
-        )
-        raise GwmError(
-            f"{cause}: {finish}, or use what exists with allow_unfinished=true."
-            f"{_how_to_give_up(url, unfinished[0], jobs)}"
-        )
-    say(f"gwm: {cause}. Only what exists is used.")
-    return False
 
 
 def _outputs_read(config: Any) -> list[str]:
@@ -104,17 +106,10 @@ def _is_marked(url: str, kind: str) -> bool:
     return any(KINDS.get(job.command) == kind for job in jobs)
 
 
-class _Waited(NamedTuple):
-    """The states of an output's jobs, once none of them writes into it."""
-
-    jobs: list[JobState]
-    was_running: bool
-    """Whether a job was seen to work or to end."""
-
-
-def _wait_for(url: str) -> _Waited:
+def _wait_for(url: str) -> list[JobState]:
+    """Returns the states of an output's jobs, once none of them writes into it."""
     jobs = read_states(url)
-    running = first = running_elsewhere(jobs)
+    running = running_elsewhere(jobs)
     if running:
         say(f"gwm: waiting for the gwm {running[0].command} that still writes {url}.")
     changed_s = time.monotonic()
@@ -125,7 +120,7 @@ def _wait_for(url: str) -> _Waited:
         if any(job not in running for job in latest):
             changed_s = time.monotonic()
         running = latest
-    return _Waited(jobs, was_running=running != first)
+    return jobs
 
 
 def _cause(unfinished: list[JobState], root: str) -> str:
@@ -133,7 +128,7 @@ def _cause(unfinished: list[JobState], root: str) -> str:
     job = unfinished[0]
     inputs = printable(inputs_url(job, root))
     named = f"gwm {job.command}" + f" of {inputs}" * bool(inputs) + f" with part={job.part}" * bool(job.part)
-    cause = "was interrupted" if job.progress else "has yet to run with the other parts"
+    cause = "was interrupted" if job.progress else "has yet to run on inputs that another part has listed"
     return f"{named} {cause}" + f", and {len(unfinished) - 1:,} more did not finish" * (len(unfinished) > 1)
 
 

@@ -4,7 +4,7 @@ from typing import Any
 
 from gwm.common.errors import GwmError
 from gwm.config import PrepareConfig
-from gwm.engine.marking import marks_output
+from gwm.engine.marking import accept_inputs, marks_output
 from gwm.engine.run import SharedOptions, open_run
 from gwm.engine.workload import Workload
 from gwm.flow.estimate_flow import open_flow_source
@@ -27,6 +27,7 @@ def prepare(config: PrepareConfig) -> dict[str, Any]:
     roi.check(videos.of_all_parts(), config.decode, config.output)
     job = flow_job(config, videos).begin(videos.root)
     roi.keep_in(job.output)
+    accept_inputs(videos)
     if not config.skip_motionless:
         ownership.delete_declared(job.output.url, layouts.SKIPPED_UNITS)
         videos.forget_manifest(job.output)

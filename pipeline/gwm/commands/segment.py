@@ -14,7 +14,7 @@ from gwm.common.errors import GwmError
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.job_run import JobRun
-from gwm.engine.marking import marks_output
+from gwm.engine.marking import accept_inputs, marks_output
 from gwm.engine.run import Run, open_run
 from gwm.extras.adapt.layout import ADAPTATION
 from gwm.extras.render.cutout_writer import CutoutWriter
@@ -65,6 +65,7 @@ def segment_with_model(
     job = job.begin(inputs.root, plan.kept_types)
     reserve_own_folder(job.output, inputs.spec, inputs)
     plan.roi.keep_in(job.output)
+    accept_inputs(inputs)
     writers = file_writers(job)
     with run.start(job, plan.workload, unit="chunks") as running:
         say_how_to_speed_up(job, plan)

@@ -4,7 +4,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Generic, TypeVar
 
-from gwm.common.fingerprint import Scalar, digest
+from gwm.common.fingerprint import WORK_SIZES, Scalar, digest
 from gwm.formats.dataset import Dataset, check_writable
 from gwm.formats.model import Model
 from gwm.formats.record import Kind, encode_record, parse_record, read_record
@@ -38,13 +38,20 @@ class Job(Generic[C]):
 
     def begin(self, root: str = "", kept_types: Sequence[tuple[str, str]] = ()) -> "Job[C]":
         """Creates the output folder, or checks that an existing one was made with the same options; returns the job."""
+        # A job that started at the same time may have created the output with other sizes.
+        sizes = WORK_SIZES if self.command == "segment" else ()
+        kind = OUTPUTS[self.command]
         output = Dataset.open(
-            self.output.url, kind=OUTPUTS[self.command], values=self.values, root=root, kept_types=kept_types
+            self.output.url, kind=kind, values=self.values, root=root, kept_types=kept_types, may_differ=sizes
         )
+        values = {
+            **self.values,
+            **{key: value for key, value in output.record.values.items() if key in sizes},
+        }
         chunk_images = getattr(self.config, "chunk_images", None)
-        if chunk_images is not None and chunk_images != self.values["chunk_images"]:
+        if chunk_images is not None and chunk_images != values["chunk_images"]:
             output.add_chunk_size(chunk_images)
-        return replace(self, output=output)
+        return replace(self, output=output, values=values)
 
     def check_output(self, root: str = "", unknown: Collection[str] = ()) -> None:
         """Raises GwmError if the output is not writable or was made with other options, apart from `unknown` ones."""

@@ -39,6 +39,16 @@ def may_be_alive(job: JobState) -> bool:
     return job.state == "running" and (pid is None or _process_exists(pid))
 
 
+def has_ended(job: JobState) -> bool:
+    """Whether a job is not alive, or has long been silent by this machine's clock, which may differ from its own."""
+    return not may_be_alive(job) or age_s(job) > SILENT_AFTER_S
+
+
+def age_s(job: JobState) -> float:
+    """Returns how long ago, by this machine's clock, a job last wrote its state."""
+    return time.time() - float(job.progress.get("updated", 0))
+
+
 def running_elsewhere(jobs: Iterable[JobState]) -> list[JobState]:
     """Returns those of these jobs that may be alive in another process than this one."""
     return [job for job in jobs if may_be_alive(job) and _pid_here(job) != os.getpid()]

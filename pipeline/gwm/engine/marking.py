@@ -4,29 +4,31 @@
 """
 
 import uuid
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import replace
-from functools import wraps
+from functools import cached_property, wraps
 from pathlib import Path
-from threading import Event, Lock, Thread
-from typing import Any, TypeVar, cast
+from threading import Event, RLock, Thread
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from gwm.common.console import without_secrets
 from gwm.common.errors import GwmError
+from gwm.common.fingerprint import digest
 from gwm.config import PrepareConfig, SegmentConfig
 from gwm.engine import liveness
 from gwm.engine.gpu_use import GPU_USE
 from gwm.formats import job_states, kept_options, ownership
 from gwm.formats.dataset import check_writable
-from gwm.formats.job_states import JobState, Outline
+from gwm.formats.job_states import JobState, Outline, inputs_path, inputs_url
 from gwm.formats.output_kinds import KINDS, check_kind
 from gwm.formats.record import read_record
 from gwm.inputs.coverage import covers
-from gwm.inputs.kinds import is_web
 from gwm.inputs.search import input_root
 from gwm.io import storage
+
+if TYPE_CHECKING:
+    from gwm.resume.to_do import JobInputs  # it loads the codecs, for which the mark does not wait
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
@@ -50,16 +52,16 @@ class JobMark:
         self.output = storage.absolute(output)
         self._config = config
         self._spec: str = getattr(config, INPUTS[command]) if config else ""
-        self._root = ""
-        inputs = self._spec and without_secrets(storage.absolute(self._spec))
+        self._inputs: JobInputs | None = None
+        inputs = inputs_path(self._spec, "")
         self._job = JobState(
             run=uuid.uuid4().hex, command=command, inputs=inputs, part=config.part if config else None
         )
         self._announced = self._job.outline
         listed = job_states.recorded_states(self.output)
         self._older = job_states.older_states(self.output, listed)
-        self._earlier = [*listed, *(job.outline for job in self._older)]
-        """The jobs that started before this one. Only their work can it take over."""
+        self._earlier = {job.run: job for job in (*listed, *(job.outline for job in self._older))}
+        """The jobs that started before this one, by their runs, as they were then. Only their work can it take over."""
         self._replaced: list[JobState] = []
         """The states of this job's earlier runs, once it has taken their place."""
         self._nearest_folder = _nearest_folder(self.output)
@@ -68,7 +70,7 @@ class JobMark:
         """Whether the progress file follows this state. A run that had nothing to do leaves a finished one alone."""
         self.has_finished_work = False
         """Whether all results are written, so that a later error leaves the job finished."""
-        self._writing = Lock()
+        self._writing = RLock()
         self._is_over = Event()
 
     def start(self) -> None:
@@ -76,34 +78,54 @@ class JobMark:
         self._write()
         Thread(target=self._keep_writing, name="gwm-state", daemon=True).start()
 
-    def begin(self) -> None:
-        """Records that the job has passed its checks, and takes the place of its own earlier runs."""
-        if self._job.has_begun:
-            return
-        if self._config:
-            kept_options.record_options(self.output, self._config)
-            record = read_record(self.output)
-            self._root = (record and record.root) or input_root(self._spec)
-        inputs = _path_from(self._job.inputs, self._root)
-        own = replace(self._job, inputs=inputs, has_begun=True).outline
-        listed = self._list_with_older_states(inputs)
-        parts = [job for job in listed if job.whole_job == own.whole_job]
-        latest = max((job.round for job in parts), default=0)
-        number = latest + 1 if job_states.is_complete(parts) else latest
+    def accept(self, inputs: "JobInputs") -> None:
+        """Records that a job with inputs has passed its checks. One that repeats a run begins only if it finds work."""
+        self._inputs = inputs
+        inputs.on_work = self.begin
+        is_repeat = kept_options.read_options(self.output, self._path) == self._kept_options
+        if not is_repeat or inputs.config.retry_quarantined:
+            self.begin()
 
-        earlier_ids = {job.run for job in self._earlier}
-        earlier = [job for job in listed if job.run in earlier_ids]
-        own_job = (own.whole_job, self._announced.whole_job)
-        own_runs = [job for job in earlier if job.whole_job in own_job and job.number == own.number]
-        self._write(
-            inputs=inputs,
-            has_begun=True,
-            round=number,
-            is_repeated=any((job.number, job.round) == (own.number, number) for job in parts),
-            follows=[job.run for job in earlier if job.whole_job not in own_job],
-        )
+    def begin(self) -> None:
+        """Records that the output is unfinished until the job ends, and takes the place of the job's earlier runs."""
+        with self._writing:  # the thread that lists inputs may find work while the command is being stopped
+            if not self._job.has_begun and not self._is_over.is_set():
+                self._begin()
+
+    def _begin(self) -> None:
+        if self._config:
+            kept_options.record_options(self.output, self._path, self._config)
+        listed = self._list_with_older_states(self._path)
+        self._write(inputs=self._path, has_begun=True)
+        own_runs = [
+            job
+            for job in listed
+            if job.run in self._earlier and self._is_own(job) and job.number == self._announced.number
+        ]
         self._replaced = job_states.read_all(self.output, [job.file for job in own_runs if job.has_begun])
         job_states.delete_states(self.output, own_runs)
+
+    @cached_property
+    def _root(self) -> str:
+        """The folder to which the output's names are relative. It is known once the job has passed its checks."""
+        record = read_record(self.output)
+        return (record and record.root) or input_root(self._spec)
+
+    @cached_property
+    def _path(self) -> str:
+        """The job's inputs as its state names them once it has begun."""
+        return self._spec and inputs_path(self._spec, self._root)
+
+    @cached_property
+    def _kept_options(self) -> Mapping[str, Any]:
+        return kept_options.kept_values(self._config)
+
+    def _has_same_inputs(self, other: Outline) -> bool:
+        return other.inputs_hash in (job_states.inputs_hash(self._path), self._announced.inputs_hash)
+
+    def _is_own(self, other: Outline) -> bool:
+        """Whether a state is of this job or of one of its other parts."""
+        return self._has_same_inputs(other) and other.num_parts == self._announced.num_parts
 
     def _list_with_older_states(self, inputs: str) -> list[Outline]:
         """Lists the states, after recording those of the progress files, which this job will overwrite.
@@ -133,67 +155,84 @@ class JobMark:
 
     def confirm(self) -> None:
         """Records that the command has succeeded. One that had nothing to do changes no state that is finished."""
-        if not all(job.is_finished for job in self._earlier):
+        if self._inputs is None and not all(job.is_finished for job in self._earlier.values()):
             self.begin()
 
     def finish(self) -> None:
-        """Marks the job as finished. With its last part, it takes the place of the jobs whose inputs it covers."""
-        if not self._job.has_begun:
+        """Marks the job as finished, and deletes the states of earlier jobs that this one has made pointless."""
+        if self._inputs is None and not self._job.has_begun:
             self._withdraw()
             return
+        account = self._account_of_parts(self._inputs) if self._inputs and self._job.part else {}
+        self.begin()
         if self._replaced and not self._shows_progress:
             # It had nothing to do, so the counts of its last run stay.
             last_run = self._replaced[-1]
             self._progress = lambda: last_run.progress
             self._shows_progress = last_run.state != "finished"
         # Taking over comes first, or a waiting command would find the other jobs unfinished, and none running.
-        was_last_part = self._take_over()
-        self._write(state="finished", is_last=True)
-        if not was_last_part:  # another part may have finished at the same time
-            self._take_over()
+        self._take_over(account.get("lacking"))
+        self._write(state="finished", is_last=True, **account)
 
-    def _take_over(self) -> bool:
-        """Deletes the states of the jobs that started before all parts of this one, and whose work it has done.
+    def _account_of_parts(self, inputs: "JobInputs") -> dict[str, Any]:
+        """Returns the fields of a finished part's state: what it has listed, and which other parts lack results."""
+        own, listed = self._announced, inputs.processed
 
-        Returns False if that is left to another part, which has yet to finish.
-        """
-        if not self._job.follows:
-            return True
-        listed = job_states.recorded_states(self.output)
-        own = replace(self._job, state="finished", progress=self._progress()).outline
-        others = [job for job in listed if job.whole_job == own.whole_job and job.run != own.run]
-        if not job_states.is_complete([*others, own]):
-            return False
-        other_parts = job_states.read_all(self.output, [job.file for job in others])
-        if len(other_parts) < len(others):  # one has just been started again
-            return False
-        earlier = set(self._job.follows).intersection(*(job.follows for job in other_parts))
-        for job in job_states.whole_jobs(listed):
-            if earlier.issuperset(part.run for part in job) and self._replaces(job):
-                job_states.delete_states(self.output, job)
-        return True
+        def listing_of(number: int) -> str:
+            values = {**self._kept_options, "versions": listed.versions_hash(number)}
+            return digest(values)[: job_states.HASH_DIGITS]
+
+        parts = filter(self._is_own, job_states.recorded_states(self.output))
+        up_to_date = {job.number for job in parts if job.listing == listing_of(job.number)}
+        lacking = sorted(inputs.lacking_parts(apart_from=up_to_date))
+        return {
+            "listing": listing_of(own.number),
+            "names_hash": listed.names_hash(own.number),
+            "lacking": {f"{number}/{own.num_parts}": listed.names_hash(number) for number in lacking},
+            "follows": [job.run for job in self._earlier.values() if job.is_finished and self._is_own(job)],
+        }
+
+    def _take_over(self, lacking: Collection[str] | None) -> None:
+        """Deletes the states of earlier jobs that are pointless now that this one has found these parts `lacking`."""
+        for job in job_states.whole_jobs(job_states.recorded_states(self.output)):
+            earlier = [part for part in job if part.run in self._earlier]
+            if not job[0].has_begun:
+                self._delete_ended([] if self._is_own(job[0]) else earlier)
+            elif not self._is_own(job[0]):
+                job_states.delete_states(self.output, job if earlier == job and self._replaces(job) else ())
+            elif lacking is not None:
+                stopped = (part for part in earlier if not part.is_finished)
+                self._delete_ended(
+                    part for part in stopped if f"{part.number}/{part.num_parts}" not in lacking
+                )
+
+    def _delete_ended(self, jobs: Iterable[Outline]) -> None:
+        by_file = {job.file: job for job in jobs}
+        ended = filter(liveness.has_ended, job_states.read_all(self.output, by_file))
+        job_states.delete_states(self.output, [by_file[job.file] for job in ended])
 
     def _replaces(self, other: list[Outline]) -> bool:
         """Whether this job has the inputs of another one, or provably all those of an unfinished one."""
-        if other[0].inputs_hash in (self._job.outline.inputs_hash, self._announced.inputs_hash):
+        if self._has_same_inputs(other[0]):
             return True
-        if job_states.is_complete(other):
+        if all(job.is_finished and job.num_parts == 1 for job in other):
             return False
-        return any(map(self._covers, job_states.read_all(self.output, [other[0].file])))
+        unfinished = job_states.unfinished_jobs(job_states.read_all(self.output, [job.file for job in other]))
+        return bool(unfinished) and self._covers(unfinished[0])
 
     def _covers(self, other: JobState) -> bool:
-        if self._config is None or KINDS.get(other.command) != KINDS[self._job.command]:
+        if self._config is None or KINDS.get(other.command) not in (None, KINDS[self._job.command]):
             return True
         return bool(other.inputs) and covers(self._spec, inputs_url(other, self._root), self._config.decode)
 
-    def fail(self, error: BaseException) -> None:
-        """Records that the command ends with an error. A job that its checks refuse leaves the output as it was."""
+    def fail(self) -> None:
+        """Records that the command ends with an error. A job that has not begun leaves the output as it was."""
 
         def record() -> None:
-            with suppress(GwmError, OSError):
+            with suppress(GwmError, OSError), self._writing:
                 if self.has_finished_work:
                     self.finish()
-                elif not self._job.has_begun and (isinstance(error, GwmError) or self._is_alone()):
+                elif not self._job.has_begun:
                     self._withdraw()
                 else:
                     self._write(state="interrupted", is_last=True)
@@ -206,11 +245,6 @@ class JobMark:
     def hand_over(self) -> None:
         """Stops renewing the state, and leaves it running for the next job of this command in the same output."""
         self._write(is_last=True)
-
-    def _is_alone(self) -> bool:
-        """Whether no other job has written into the output, so that nothing there could be taken for finished."""
-        runs = {job.run for job in job_states.recorded_states(self.output)}
-        return not self._older and runs == {self._job.run}
 
     def _withdraw(self) -> None:
         with self._writing:
@@ -233,21 +267,8 @@ class JobMark:
             self._job = job_states.write_state(self.output, replace(self._job, progress=progress, **changes))
             if is_last:
                 self._is_over.set()
-            if self._shows_progress:
+            if self._shows_progress and self._job.has_begun:
                 job_states.write_progress(self.output, self._job)
-
-
-def inputs_url(job: JobState, root: str) -> str:
-    """Returns the `images` or `videos` of a job in an output with this root; empty if they are unknown."""
-    is_relative = job.has_begun and job.inputs and storage.is_local(job.inputs)
-    return storage.follow(root, job.inputs) if is_relative and root else job.inputs
-
-
-def _path_from(url: str, root: str) -> str:
-    """Returns the path from `root` to a URL, or the URL itself if it is empty, on the web or in another storage."""
-    with suppress(GwmError):
-        return storage.path_from(url, root) if url and root and not is_web(url) else url
-    return url
 
 
 def _nearest_folder(output: str) -> str:
@@ -261,6 +282,12 @@ def _nearest_folder(output: str) -> str:
 def mark_of(output: str) -> JobMark | None:
     """Returns the mark of the running command that writes this output, if there is one."""
     return next((mark for mark in _marks.get() if mark.output == storage.absolute(output)), None)
+
+
+def accept_inputs(inputs: "JobInputs") -> None:
+    """Tells the mark of the running command, if there is one, that its job has passed its checks and has an output."""
+    if mark := mark_of(inputs.config.output):
+        mark.accept(inputs)
 
 
 def unfinished_inputs(output: str) -> dict[str, list[str]]:
@@ -285,8 +312,8 @@ def marked(command: str, config: Any) -> Iterator[None]:
         mark.start()
         yield
         mark.finish()
-    except BaseException as error:
-        mark.fail(error)
+    except BaseException:
+        mark.fail()
         raise
     finally:
         _marks.reset(token)
@@ -307,8 +334,8 @@ def marked_for_job(command: str, output: str) -> Iterator[JobMark]:
             mark.finish()
         else:
             mark.hand_over()
-    except BaseException as error:
-        mark.fail(error)
+    except BaseException:
+        mark.fail()
         raise
 
 

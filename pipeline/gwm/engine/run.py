@@ -20,7 +20,7 @@ from gwm.engine.failures import unwrap
 from gwm.engine.gpu_use import GPU_USE
 from gwm.engine.job import Job
 from gwm.engine.job_run import JobRun
-from gwm.engine.marking import mark_of, unfinished_inputs
+from gwm.engine.marking import INPUTS, mark_of, unfinished_inputs
 from gwm.engine.progress import JobProgress
 from gwm.engine.resolve import Config
 from gwm.engine.resources import network_stage, say_device
@@ -190,8 +190,9 @@ class Run:
 def open_run(job: Job[Any], options: SharedOptions, workload: Workload) -> Iterator[Run]:
     """Logs a command's devices, yields its `Run` and always closes it. Re-raises Ray's wrapped errors as GwmError."""
     say_device(job.config)
-    if mark := mark_of(job.output.url):
-        mark.begin()
+    trains_model = job.command == "segment" and job.model is None
+    if (mark := mark_of(job.output.url)) and (job.command not in INPUTS or trains_model):
+        mark.begin()  # the others begin with `accept_inputs`
     run = Run(job, options, workload)
     try:
         yield run

@@ -39,6 +39,7 @@ def remove_changed_clips(output: Dataset, config: PrepareConfig, videos: JobInpu
     changed, has_removed = [], False
     for source, stamp, units in _outdated(output, config, videos):
         if units:
+            videos.on_work()
             output.remove(dict.fromkeys(entry.unit for entry in units))
             has_removed = True
         if any(entry.is_done for entry in units):

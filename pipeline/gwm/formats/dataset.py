@@ -102,18 +102,19 @@ class Dataset:
         values: Mapping[str, Scalar],
         root: str = "",
         kept_types: Sequence[tuple[str, str]] = (),
+        may_differ: Collection[str] = (),
     ) -> "Dataset":
         """Creates a dataset for writing, or opens one that has the same `values` (options that affect the result).
 
         The inputs may differ from the first run's; their names stay relative to that run's `root`. Raises GwmError,
-        naming the differences, if the dataset was made with other values.
+        naming the differences, if the dataset was made with other values, apart from those that `may_differ`.
         """
         check_writable(url)
         encoded = encode_record(kind, values, root, kept_types)
         found = new = parse_record(encoded, url)
         if not ownership.create_file(storage.absolute(url), ownership.RECORD, encoded):
             found = read_record(url) or new
-        found.check_same(new, url)
+        found.check_same(new, url, may_differ)
         if new.inputs and not found.has_other_inputs and not found.is_made_of(new.inputs):
             update_record(url, found.values, shared=True)
             found = replace(found, has_other_inputs=True)
@@ -390,9 +391,10 @@ class Dataset:
         ownership.write_bytes(self.quarantine_url(entry.unit), text.encode(), ownership.proven)
 
     def shards(self) -> Iterator[str]:
-        """URLs of all shards, sorted by name."""
-        for url, _ in self.shard_sizes():
-            yield url
+        """URLs of all shards, sorted by name. Other Parquet files among them, such as an export, are left out."""
+        for url, num_bytes in self.shard_sizes():
+            if manifest.is_unit(unit_of(url)) or manifest.read_shard_entry(url, num_bytes):
+                yield url
 
     def shard_sizes(self, folder: str = "shards") -> Iterator[tuple[str, int]]:
         """URLs of all shards with their sizes in bytes, sorted by name."""

@@ -30,6 +30,7 @@ from gwm.formats.flow_record import (
     stored_integers,
 )
 from gwm.formats.manifest import ShardEntry, content_digest
+from gwm.formats.model_folder import has_model
 from gwm.formats.names import sequence_name
 from gwm.formats.record import FILE, read_record
 from gwm.formats.shard_index import ShardIndex, as_names
@@ -278,17 +279,18 @@ def flow_of_training(output: str, flow: FlowDataset) -> FlowDataset:
 def flow_as_begun(output: str, flow: FlowDataset) -> FlowDataset | None:
     """Returns the shards that training into `output` started with, or None if it has recorded none; writes nothing.
 
-    Raises GwmError if one of them is gone or has changed.
+    Raises GwmError if one of them is gone or has changed, or if the training has finished without some of the flow.
     """
     if (recorded := storage.read_if_present(storage.join(output, FLOW_FILE))) is None:
         return None
     own = _named_shards(flow, storage.read_bytes(storage.join(output, UNITS_FILE)))
     _check_flow(output, own, recorded)
     if added := flow.num_frames - own.num_frames:
-        say(
-            f"gwm: {added:,} frames were added to the flow after this training began, and are left out: to train on "
-            f"them too, train into another output with initial_model={output}."
-        )
+        cause = f"{added:,} frames were added to the flow after this training began"
+        advice = f"train into another output with initial_model={output}"
+        if has_model(output):
+            raise GwmError(f"{cause}, and {output} is finished without them: {advice}.")
+        say(f"gwm: {cause}, and are left out: to train on them too once it has finished, {advice}.")
     return own
 
 

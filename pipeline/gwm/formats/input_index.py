@@ -98,8 +98,9 @@ class Manifest:
 
     def find(self, name: str, size_bytes: int | None) -> list[Held]:
         """Returns the work units that processed the input file of this name, and whether its size still matches."""
-        if not (places := self._places(name)):
-            return []
+        return self._held(self._places(name), size_bytes)
+
+    def _held(self, places: range, size_bytes: int | None = None) -> list[Held]:
         own = self._records[places.start : places.stop]
         entries, found = self.entries.take(own["holder"].tolist()), []
         for place, entry, size in zip(places, entries, own["size"].tolist(), strict=True):
@@ -295,9 +296,9 @@ class Manifest:
         for name, holder, size, found, _ in records.tolist():
             yield name, Content(size % HAS_ERROR, found, clip_of[holder])
 
-    def knows_all(self, hashes: npt.NDArray[np.uint64]) -> bool:
-        """Whether earlier runs have processed inputs with all of these name hashes."""
-        return bool(len(self)) and bool((self._first_places(hashes) >= 0).all())
+    def knows_each(self, hashes: npt.NDArray[np.uint64]) -> npt.NDArray[np.bool_]:
+        """Returns for each of these name hashes whether an earlier run has processed such an input."""
+        return self._first_places(hashes) >= 0 if len(self) else np.zeros(len(hashes), np.bool_)
 
     def units_at(self, places: Places) -> list[ShardEntry]:
         """Returns the distinct work units that processed the input files at these positions of the index."""
@@ -324,6 +325,19 @@ class Manifest:
                 found[int(holders[place])] += 1
         for holder, number in sorted(found.items()):
             yield self.entries[holder], number
+
+    def repeats(self) -> Iterator[tuple[int, list[Held]]]:
+        """Yields the name hash and the results of each input whose work units cannot all be of one job."""
+        names = self._records["name"]
+        is_first = np.append(True, names[1:] != names[:-1])
+        if is_first.all():
+            return
+        starts = np.flatnonzero(is_first)
+        stops = np.append(starts[1:], len(self))
+        totals = self.entries.video_units().clip(min=1)[self._records["holder"]]
+        fewest, most = np.minimum.reduceat(totals, starts), np.maximum.reduceat(totals, starts)
+        for number in np.flatnonzero((stops - starts > fewest) | (most > fewest)):
+            yield int(names[starts[number]]), self._held(range(starts[number], stops[number]))
 
     def _first_places(self, hashes: npt.NDArray[np.uint64]) -> Places:
         wanted = np.zeros(len(hashes), RECORD)

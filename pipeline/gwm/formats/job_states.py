@@ -4,23 +4,28 @@ Every run of a command has a file of its own in FOLDER, so jobs never hide each 
 the same for any number of results. A later job deletes the file of a job whose work it has taken over. A file's name
 has all that the other parts of its job must know, so that each part needs a listing, and not a request for every other.
 
-An output is finished if all of its jobs are. A job that is split into parts needs each part in every *round*: once all
-parts have finished, the next start of any of them begins a new round, because the inputs may have changed since.
+An output is finished if all of its jobs that have begun are. Each part of a job lists the inputs of all parts, and
+records in the end which other parts lack results. These are unfinished until they have processed the same inputs, or
+until a later run finds that they lack nothing.
 """
 
 import json
 import posixpath
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
-from functools import partial
-from typing import Any, Literal, NamedTuple
+from functools import cache, partial
+from typing import Any, Literal, NamedTuple, cast
 
+from gwm.common.console import without_secrets
+from gwm.common.errors import GwmError
 from gwm.common.fingerprint import digest
 from gwm.formats import ownership
-from gwm.formats.migrate import states_from_progress
+from gwm.formats.migrate import overtaken_states, states_from_progress
 from gwm.formats.ownership import receipts
+from gwm.inputs.kinds import is_web
 from gwm.io import storage
 from gwm.io.listing import in_order
 
@@ -28,16 +33,16 @@ FOLDER = f"{receipts.FOLDER}/jobs"
 STATE_FILE = re.compile(
     r"(?P<run>[0-9a-f]{32})"
     r"(-(?P<phase>announced|begun|finished)-(?P<inputs_hash>[0-9a-f]+)-part-(?P<number>\d+)-of-(?P<num_parts>\d+)"
-    r"-round-(?P<round>\d+)(?P<repeated>-repeated)?(?P<worked>-worked)?)?\.json"
+    r"(-listed-(?P<listing>[0-9a-f]+))?[-\w]*)?\.json"
 )
 """Matches the names of states. One without an outline after the ID of its run has to be read."""
 HASH_DIGITS = 16
-"""How many digits of the hash of a job's inputs such a name has."""
+"""How many digits each hash in such a name has."""
 PROGRESS_FILE = "progress.json"
 """Shows users the state of the job that wrote last. Each job with `part=` has its own."""
 
-State = Literal["running", "finished", "interrupted"]
-"""A job that was killed, or whose storage failed, stays `running`."""
+State = Literal["running", "finished", "interrupted", "damaged"]
+"""A job that was killed, or whose storage failed, stays `running`. Nothing is known of one whose file is `damaged`."""
 
 
 class Outline(NamedTuple):
@@ -50,10 +55,7 @@ class Outline(NamedTuple):
     inputs_hash: str
     number: int
     num_parts: int
-    round: int
-    is_repeated: bool
-    has_worked: bool
-    """Whether it has found any unit of work to do."""
+    listing: str
 
     @property
     def whole_job(self) -> tuple[bool, str, int]:
@@ -72,16 +74,20 @@ class JobState:
     command: str
     state: State = "running"
     inputs: str = ""
-    """Its `images` or `videos`; once it has passed its checks, as a path from the output's root, which may move.
+    """Its `images` or `videos`; once it has begun, as `inputs_path` names them.
     It is empty if they are unknown, or if the output has only one job, as a model has."""
     part: str | None = None
     has_begun: bool = False
-    """Whether it has passed its checks."""
-    round: int = 0
-    is_repeated: bool = False
-    """Whether this part has already been started in its round."""
+    """Whether it has passed its checks and, if it repeats an earlier run, has found work or has finished."""
+    listing: str = ""
+    """For a finished part: a hash of its kept options, and of the names, sizes and versions of its inputs."""
+    names_hash: int | None = None
+    """For a finished part: a hash of only those names and sizes."""
+    lacking: Mapping[str, int] | None = None
+    """For a finished part: the other parts for which it has listed inputs without results, each with the `names_hash`
+    of all that it has listed for them. While this is None, the parts without a state count as lacking."""
     follows: Sequence[str] = ()
-    """The runs of other jobs that started before it, and so have seen no input that it could not see."""
+    """For a finished part: the runs of its job that had finished before it started, whose `lacking` it overrules."""
     unfinished_inputs: Sequence[str] = ()
     """The unfinished outputs that it has taken with `allow_unfinished`."""
     progress: Mapping[str, Any] = field(default_factory=dict)
@@ -96,20 +102,40 @@ class JobState:
             run=self.run,
             has_begun=self.has_begun,
             is_finished=self.state == "finished",
-            inputs_hash=digest({"inputs": self.inputs})[:HASH_DIGITS],
+            inputs_hash=inputs_hash(self.inputs),
             number=number,
             num_parts=num_parts,
-            round=self.round,
-            is_repeated=self.is_repeated,
-            has_worked=bool(self.progress.get("units_done")),
+            listing=self.listing,
         )
+
+
+def inputs_path(spec: str, root: str) -> str:
+    """Returns a job's `images` or `videos` as a path from its output's root, which stays the same if both move.
+
+    Inputs on the web or in another storage keep their URL.
+    """
+    url = spec and without_secrets(storage.absolute(spec))
+    with suppress(GwmError):
+        return storage.path_from(url, root) if url and root and not is_web(url) else url
+    return url
+
+
+def inputs_url(job: JobState, root: str) -> str:
+    """Returns the `images` or `videos` of a job in an output with this root; empty if they are unknown."""
+    is_relative = job.has_begun and job.inputs and storage.is_local(job.inputs)
+    return storage.follow(root, job.inputs) if is_relative and root else job.inputs
+
+
+def inputs_hash(inputs: str) -> str:
+    """Returns what stands for a job's inputs in the names of files."""
+    return digest({"inputs": inputs})[:HASH_DIGITS]
 
 
 def _file_name(job: Outline) -> str:
     """Returns a name that STATE_FILE matches. A later phase sorts later, so a listing during a renaming has either."""
     phase = "finished" if job.is_finished else "begun" if job.has_begun else "announced"
-    flags = "-repeated" * job.is_repeated + "-worked" * job.has_worked
-    return f"{job.run}-{phase}-{job.inputs_hash}-part-{job.number}-of-{job.num_parts}-round-{job.round}{flags}.json"
+    listing = job.listing and f"-listed-{job.listing}"
+    return f"{job.run}-{phase}-{job.inputs_hash}-part-{job.number}-of-{job.num_parts}{listing}.json"
 
 
 def _outline_in(name: re.Match[str]) -> Outline:
@@ -122,9 +148,7 @@ def _outline_in(name: re.Match[str]) -> Outline:
         inputs_hash=name["inputs_hash"],
         number=int(name["number"]),
         num_parts=int(name["num_parts"]),
-        round=int(name["round"]),
-        is_repeated=bool(name["repeated"]),
-        has_worked=bool(name["worked"]),
+        listing=name["listing"] or "",
     )
 
 
@@ -168,7 +192,8 @@ def read_states(output: str) -> list[JobState]:
         found.update(zip(unread, in_order(partial(_read, output), unread), strict=True))
         if all(found[file] for file in unread):  # else one may have been renamed since the listing
             break
-    jobs = [job for file in files if (job := found[file])]
+    overtaken = overtaken_states(files)
+    jobs = [job for file in files if (job := found[file]) and file not in overtaken]
     return [*older_states(output, [job.outline for job in jobs]), *jobs]
 
 
@@ -180,17 +205,30 @@ def older_states(output: str, recorded: Iterable[Outline]) -> list[JobState]:
 
 
 def read_all(output: str, files: Iterable[str]) -> list[JobState]:
-    """Reads the states with these file names, except those that are gone or damaged."""
+    """Reads the states with these file names, except those that are gone."""
     return [*filter(None, in_order(partial(_read, output), files))]
 
 
 def _read(output: str, file: str) -> JobState | None:
-    try:
-        values = json.loads(_read_unless_deleted(state_url(output, file)) or b"")
-        known = {name: values[name] for name in JobState.__slots__ if name in values}
-        return JobState(**known | {"file": file, "run": file.removesuffix(".json").partition("-")[0]})
-    except (ValueError, TypeError, RecursionError):
+    content = _read_unless_deleted(state_url(output, file))
+    if content is None:
         return None
+    name = cast("re.Match[str]", STATE_FILE.fullmatch(file))
+    named: dict[str, Any] = {"file": file, "run": name["run"]}
+    if name["phase"]:
+        named["has_begun"] = name["phase"] != "announced"
+    with suppress(ValueError, TypeError, RecursionError):
+        return _validator()(json.loads(content) | named)
+    part = None if name["num_parts"] in (None, "1") else f"{name['number']}/{name['num_parts']}"
+    return JobState(command="", state="damaged", part=part, **{"has_begun": True} | named)
+
+
+@cache
+def _validator() -> Callable[[Any], JobState]:
+    """Returns what turns JSON values into a state. It ignores unknown fields, and raises ValueError for wrong ones."""
+    from pydantic import TypeAdapter  # here, because `gwm --help` and Ray's workers need none of it
+
+    return TypeAdapter(JobState).validate_python
 
 
 def _read_unless_deleted(url: str) -> bytes | None:
@@ -205,7 +243,7 @@ def _read_unless_deleted(url: str) -> bytes | None:
 def begun_command(output: str) -> str | None:
     """Returns the command of a job that has passed its checks in an output, if any has."""
     jobs = (_read(output, job.file) for job in recorded_states(output) if job.has_begun)
-    return next((job.command for job in jobs if job), None)
+    return next((job.command for job in jobs if job and job.command), None)
 
 
 def read_progress(output: str, name: str = PROGRESS_FILE) -> dict[str, Any]:
@@ -236,35 +274,35 @@ def whole_jobs(states: Iterable[Outline]) -> list[list[Outline]]:
     return [*by_job.values()]
 
 
-def parts_to_start(parts: Sequence[Outline]) -> list[str]:
-    """Returns the parts, such as `3/8`, that a job's latest round still lacks. `parts` are the states of that job."""
-    num_parts = parts[0].num_parts
-    latest = max(job.round for job in parts)
-    # A user who starts all parts again to resume one of them completes a round, and begins the next with nothing new.
-    has_new_work = any(job.has_worked for job in parts if job.round == latest)
-    started = {
-        job.number
-        for job in parts
-        if job.round == latest or (job.round == latest - 1 and job.is_repeated and not has_new_work)
-    }
-    return [f"{number}/{num_parts}" for number in range(1, num_parts + 1) if number not in started]
-
-
-def is_complete(parts: Sequence[Outline]) -> bool:
-    """Whether a job has finished with all of its parts. `parts` are the states of that job."""
-    return bool(parts) and all(job.is_finished for job in parts) and not parts_to_start(parts)
-
-
 def missing_parts(jobs: Iterable[JobState]) -> list[JobState]:
-    """Returns a stand-in for each part that one of these jobs lacks in its latest round."""
-    begun = {job.outline: job for job in jobs if job.has_begun}
-    return [
-        replace(begun[parts[0]], part=part, progress={})
-        for parts in whole_jobs(begun)
-        for part in parts_to_start(parts)
-    ]
+    """Returns a stand-in for each part of these jobs that has yet to run on inputs which another part has listed."""
+    begun = {job.outline: job for job in jobs if job.has_begun and job.state != "damaged"}
+    missing = []
+    for outlines in whole_jobs(begun):
+        parts = [begun[outline] for outline in outlines]
+        missing += [replace(parts[0], part=part, progress={}) for part in _parts_to_run(parts)]
+    return missing
+
+
+def _parts_to_run(parts: Sequence[JobState]) -> list[str]:
+    """Returns the parts, such as `3/8`, that one job's states say are lacking, apart from those that have begun."""
+    runs_of = defaultdict[str, list[JobState]](list)
+    for job in parts:
+        runs_of[job.part or "1/1"].append(job)
+    num_parts = parts[0].outline.num_parts
+    names = [f"{number}/{num_parts}" for number in range(1, num_parts + 1)]
+    overruled = {run for job in parts for run in job.follows}
+    lacking = set[str]()
+    for job in (job for job in parts if job.run not in overruled):
+        if job.lacking is None:
+            lacking.update(part for part in names if not runs_of[part])
+        for part, names_hash in (job.lacking or {}).items():
+            later = (other for other in runs_of[part] if other.run not in job.follows)
+            if not any(other.state != "finished" or other.names_hash == names_hash for other in later):
+                lacking.add(part)
+    return [part for part in names if part in lacking]
 
 
 def unfinished_jobs(jobs: Sequence[JobState]) -> list[JobState]:
-    """Returns those of an output's jobs that have not finished, and then stand-ins for the parts that they lack."""
-    return [*(job for job in jobs if job.state != "finished"), *missing_parts(jobs)]
+    """Returns those of an output's jobs that have begun but not finished, and then stand-ins for missing parts."""
+    return [*(job for job in jobs if job.has_begun and job.state != "finished"), *missing_parts(jobs)]

@@ -1,19 +1,22 @@
 """Records the options that a rerun may change, so that one which is left out keeps its value.
 
-dataset.json has the other options that decide a result. A rerun that differs in one of those is refused.
+Each job that shares an output has its own, under its inputs as `job_states.inputs_path` names them. dataset.json has
+the other options that decide a result. A rerun that differs in one of those is refused.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from gwm.common.fingerprint import Scalar, flatten
 from gwm.formats import migrate, ownership
-from gwm.formats.job_states import read_progress
+from gwm.formats.job_states import inputs_hash, inputs_path, read_progress, read_states
 from gwm.formats.ownership import receipts
 from gwm.formats.record import read_record
 from gwm.io import storage
 
-FILE = f"{receipts.FOLDER}/options.json"
+FOLDER = f"{receipts.FOLDER}/options"
+FILE_OF_ALL = f"{receipts.FOLDER}/options.json"
+"""The file in which earlier versions kept the options of whichever job ran last."""
 COMMANDS = ("prepare", "segment")
 """The commands that have such options."""
 KEPT = frozenset(
@@ -31,19 +34,45 @@ def kept_values(config: Any) -> dict[str, Scalar]:
     return {name: value for name, value in flatten(config).items() if KEPT & {name, name.partition(".")[0]}}
 
 
-def record_options(output: str, config: Any) -> None:
+def record_options(output: str, inputs: str, config: Any) -> None:
     """Records the kept options of a job that has passed its checks."""
-    ownership.write_bytes(
-        storage.join(output, FILE), storage.encode_json(kept_values(config)), ownership.proven
-    )
+    former = _shared_out(output)
+    for job, values in (former | {inputs: kept_values(config)}).items():
+        ownership.write_bytes(
+            storage.join(output, _file_of(job)), storage.encode_json(values), ownership.proven
+        )
+    if former:
+        ownership.delete(storage.join(output, FILE_OF_ALL), ownership.proven)
 
 
-def recorded_options(output: str, left_out: Collection[str]) -> dict[str, Scalar]:
-    """Returns the values that the last run into an output had for the kept options that are `left_out`.
+def read_options(output: str, inputs: str) -> Mapping[str, Scalar]:
+    """Returns the kept options of the last run over these inputs; empty if none are recorded."""
+    return _shared_out(output).get(inputs) or read_progress(output, _file_of(inputs))
+
+
+def recorded_options(output: str, inputs: str, left_out: Collection[str]) -> dict[str, Scalar]:
+    """Returns the values that the last run over these inputs had for the kept options that are `left_out`.
 
     Raises GwmError if the output was made with such an option, and its value is unknown.
     """
-    recorded = read_progress(output, FILE)
+    recorded = read_options(output, inputs)
     if not recorded and (record := read_record(output)):
-        recorded = migrate.kept_options(output, record.values, left_out)
+        first_inputs = inputs_path(record.inputs, record.root)
+        if inputs == first_inputs or not read_options(output, first_inputs):
+            recorded = migrate.kept_options(output, record.values, left_out)
     return {name: value for name, value in recorded.items() if name in left_out}
+
+
+def _file_of(inputs: str) -> str:
+    return f"{FOLDER}/{inputs_hash(inputs)}.json"
+
+
+def _shared_out(output: str) -> dict[str, dict[str, Scalar]]:
+    """Returns the options in FILE_OF_ALL, if there is one, for each job that has written the output."""
+    options = read_progress(output, FILE_OF_ALL)
+    if not options:
+        return {}
+    record = read_record(output)
+    states = sorted(read_states(output), key=lambda job: job.progress.get("updated", 0))
+    first = inputs_path(record.inputs, record.root) if record else "."
+    return migrate.options_by_job(options, [first, *(job.inputs for job in states if job.has_begun)])

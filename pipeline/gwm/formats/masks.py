@@ -33,6 +33,7 @@ from gwm.inputs.files import is_nameless, shown
 from gwm.inputs.kinds import TIFF_SUFFIXES, VIDEO_SUFFIXES, Member, Source, is_web, member_at, suffix_of
 from gwm.inputs.legacy_names import escaped, input_url
 from gwm.inputs.lists import name_today
+from gwm.inputs.repeats import file_behind, without_row
 from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.search import input_root
 from gwm.inputs.sources import find_images, frame_urls
@@ -288,9 +289,13 @@ class Inputs:
     def _place(self, name: str) -> str:
         """Returns the URL of a named input. A folder of frames that is itself the input root has the root's name."""
         if self._prefix is not None:
-            listed = self._listed.get(name) or self._listed.get(name_today(name))
+            listed = (
+                self._listed.get(name)
+                or self._listed.get(name_today(name))
+                or self._listed.get(without_row(name))
+            )
             # A name that has left its list is no path of this machine.
-            return listed or (self._prefix + name if self._prefix else with_mark(REFUSED, name))
+            return listed or (file_behind(self._prefix + name) if self._prefix else with_mark(REFUSED, name))
         url = input_url(self._root, name)
         if escaped(self._root.rsplit("/", 1)[-1]) == name and not storage.exists(url):
             return self._root

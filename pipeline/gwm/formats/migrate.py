@@ -7,7 +7,7 @@ number, and can be read, scored, exported and trained on, but nothing is written
 import json
 import posixpath
 import re
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -68,6 +68,10 @@ TRACKED_WITH_OPTIONS = re.compile(r".*-[0-9a-f]{32}-[0-9a-f]{12}-v2(-all)?")
 """Matches the marker of a video that was tracked with other values of these than the defaults."""
 PROGRESS_FILES = re.compile(r"progress(?:-(\d+)-of-(\d+))?\.json")
 """Matches the name of a progress file, and finds the two numbers of its part."""
+STATE_WITH_ROUND = re.compile(
+    r".*-(?P<job>[0-9a-f]+)-part-\d+-of-(?P<num_parts>\d+)-round-(?P<round>\d+).*\.json"
+)
+"""Matches the name of a job's state from when the parts of a job ran in numbered rounds."""
 
 
 def migrated(record: dict[str, Any], output: str) -> dict[str, Any]:
@@ -233,6 +237,29 @@ def kept_options(output: str, config: Mapping[str, Any], left_out: Collection[st
             )
     has_cutouts = "cutouts" in left_out and storage.is_folder(storage.join(output, "cutouts"))
     return {"cutouts": True} if has_cutouts else {}
+
+
+def options_by_job(options: Mapping[str, Any], jobs: Sequence[str]) -> dict[str, dict[str, Any]]:
+    """Gives the kept options that all jobs of an output once shared to each of them. `jobs` ends with the latest.
+
+    The others do not get those options that would turn their images into videos, or take images that have opted out.
+    """
+    harmless = {name: value for name, value in options.items() if name not in ("frames", "decode.skip_noai")}
+    return dict.fromkeys(jobs, harmless) | {jobs[-1]: {**options}}
+
+
+def overtaken_states(files: Iterable[str]) -> set[str]:
+    """Returns the finished states of parts that have not run since another part found new work in a later round."""
+    names = [name for file in files if (name := STATE_WITH_ROUND.fullmatch(file))]
+    by_round = sorted(names, key=lambda name: int(name["round"]))
+    latest = {
+        name.group("job", "num_parts"): int(name["round"]) for name in by_round if "-worked" in name.string
+    }
+    return {
+        name.string
+        for name in names
+        if "-finished-" in name.string and int(name["round"]) < latest.get(name.group("job", "num_parts"), 0)
+    }
 
 
 def states_from_progress(output: str) -> list[dict[str, Any]]:

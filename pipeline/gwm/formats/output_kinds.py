@@ -1,10 +1,12 @@
 """Keeps a command out of a closed output, and out of one of another kind, whose report and summary it would replace."""
 
 from contextlib import suppress
+from pathlib import Path
 
 from gwm.common.console import without_secrets
 from gwm.common.errors import GwmError
 from gwm.formats.job_states import PROGRESS_FILE, begun_command, read_progress
+from gwm.formats.layouts import MASKS
 from gwm.formats.model_folder import has_model
 from gwm.formats.record import DatasetRecord, read_record
 from gwm.io import storage
@@ -24,7 +26,8 @@ IN_WORDS = {"scores": "the scores of gwm evaluate", "export": "an export", "demo
 
 
 def check_kind(command: str, output: str) -> None:
-    """Raises GwmError if a folder is a closed output, or of another kind than the command writes. It writes nothing."""
+    """Raises GwmError if an output is closed, is of another kind, or lies among another's shards. It writes nothing."""
+    _check_outside_datasets(output)
     if not storage.is_folder(output):
         return
     if command == "export" and _has_export(output):  # earlier versions also exported into other outputs
@@ -42,10 +45,26 @@ def check_kind(command: str, output: str) -> None:
             of_model.check_not_closed(output)
 
 
+def _check_outside_datasets(output: str) -> None:
+    """Raises GwmError if a file or folder would lie among a dataset's shards, where readers would take it for one."""
+    folder = storage.absolute(output)
+    if storage.is_local(folder):
+        folder = Path(folder).resolve().as_posix()  # a link may lead there
+    while "/" in folder:
+        folder, _, name = folder.rpartition("/")
+        if name in MASKS.folders and folder and not folder.endswith("/") and _record_of(folder):
+            raise GwmError(
+                f"{without_secrets(output)} lies in {name}/ of {without_secrets(folder)}, which is only for gwm's "
+                "own files: choose another output."
+            )
+
+
 def _option_to_reuse(record: DatasetRecord, output: str) -> str:
     """Returns the option that gives a new output the model which a closed one has trained; empty without any."""
     if record.kind == "model" and "flow" in record.values:
-        return f"initial_model={output}" if has_model(output) or _has_checkpoint(record, output) else ""
+        if has_model(output):
+            return f"initial_model={output}"
+        return f"initial_model={output} allow_unfinished=true" if _has_checkpoint(record, output) else ""
     if record.kind == "model":
         is_distillation = "batch_size" in record.values
         folder = storage.join(output, "teacher") if is_distillation else output

@@ -101,6 +101,10 @@ class ShardTable(Sequence[ShardEntry]):
         )
         return [*chain.from_iterable(map(entries_of, batches))]
 
+    def video_units(self) -> npt.NDArray[np.int64]:
+        """Returns the `video_units` of all rows."""
+        return np.concatenate([batch["video_units"].to_numpy() for batch in self._batches])
+
     def has_source_in(self, folder: str) -> bool:
         """Whether the name of any shard's video, or of its first image, begins with this folder path."""
         return any(pc.any(pc.starts_with(batch["source"], folder)).as_py() for batch in self._batches)
@@ -194,6 +198,13 @@ class ShardIndex(Sequence[ShardEntry]):
         vars(other).pop("digest", None)
         other._units, other._values = self._units[is_taken], self._values[is_taken]
         return other
+
+    def without_rows(self, counts: Mapping[str, int]) -> "ShardIndex":
+        """Returns the index with so many rows fewer in some shards, by unit ID, and without the emptied ones."""
+        other = copy(self)
+        other._values = self._values.copy()
+        other._values["num_rows"] -= np.fromiter((counts.get(unit, 0) for unit in self.units()), np.int32)
+        return other.where(other.num_rows > 0)
 
     @staticmethod
     def joined(by_prefix: Mapping[str, "ShardIndex"]) -> "ShardIndex":

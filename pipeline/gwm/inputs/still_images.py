@@ -51,6 +51,11 @@ def as_sequence(found: Found) -> Sequence[Source]:
     return [found] if isinstance(found, Source) else found
 
 
+def names_in(batch: Sequence[Source]) -> Sequence[str]:
+    """Returns the names of some inputs."""
+    return batch.names if isinstance(batch, StillImages) else [source.name for source in batch]
+
+
 def joined(parts: Sequence[Sequence[Source]]) -> Sequence[Source]:
     """Concatenates sequences of inputs, as columns if they all are."""
     columns = [part for part in parts if isinstance(part, StillImages)]

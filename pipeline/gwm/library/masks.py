@@ -13,10 +13,13 @@ import pyarrow as pa
 from gwm.cli.unfinished import wait_for_output
 from gwm.common.errors import GwmError
 from gwm.formats.dataset import Dataset, own_column
+from gwm.formats.input_index import Manifest
 from gwm.formats.masks import MaskRow, mask_rows, readable_mask
 from gwm.formats.migrate import with_untracked_objects
 from gwm.formats.objects import OBJECT_COLUMNS
+from gwm.formats.repeats import repeated_images, surplus_shards
 from gwm.formats.rle import decode_in_box, decode_mask
+from gwm.formats.shard_index import ShardIndex
 from gwm.io.listing import in_order
 from gwm.library.shards import BLOCK_BYTES, chosen_columns, lazy_dataset, tensor_column
 from gwm.library.source_images import SourceImages
@@ -61,7 +64,7 @@ def read_masks(
     """
     wait_for_output(str(masks), allow_unfinished=allow_unfinished)
     output = Dataset.read(str(masks), kind="masks")
-    shards = output.index()
+    shards, repeated = _each_image_once(output)
     if not len(shards):
         raise GwmError(f"{masks} has no masks yet: rerun its gwm segment command.")
     units = [shard.unit for shard in shards[:: math.ceil(len(shards) / READ_AHEAD)]]
@@ -74,9 +77,19 @@ def read_masks(
     if images:
         added.append("image")
         sources = SourceImages.of(output, None if images is True else str(images), decode or {})
-    reader = _MaskShards(output=output, schema=chosen.schema.remove_metadata(), added=added, sources=sources)
+    schema = chosen.schema.remove_metadata()
+    reader = _MaskShards(output=output, schema=schema, added=added, sources=sources, repeated=repeated)
     row_bytes = chosen.nbytes // len(chosen) + max(map(reader.decoded_bytes, mask_rows(sample)))
     return lazy_dataset("Masks", shards, reader.read, row_bytes)
+
+
+def _each_image_once(output: Dataset) -> tuple[ShardIndex, dict[str, set[str]]]:
+    """Returns the shards to read, and for some of them the images that another shard has too."""
+    manifest = Manifest(rows=output.rows())
+    repeated = repeated_images(output, manifest)
+    left_out = {entry.unit: entry.num_rows for entry in surplus_shards(output, manifest)}
+    left_out |= {unit: len(names) for unit, names in repeated.items()}
+    return output.index().without_rows(left_out), repeated
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -89,6 +102,8 @@ class _MaskShards:
     added: Sequence[str]
     """Those of BYTES_OF_A_PIXEL that are decoded."""
     sources: SourceImages | None
+    repeated: Mapping[str, set[str]]
+    """The images that are left out of a shard, by its unit ID."""
 
     def read(self, units: Sequence[str]) -> Iterator[pa.Table]:
         for unit, table in zip(units, in_order(self._stored, units, READ_AHEAD), strict=True):
@@ -104,12 +119,15 @@ class _MaskShards:
 
     def _stored(self, unit: str) -> pa.Table:
         """Reads the chosen columns of a shard, and those from which the added ones are made."""
-        needed = ["frame_index", *SIZE_COLUMNS] if self.added else ["frame_index"]
+        needed = ["frame_index", *SIZE_COLUMNS] if self.added else ["frame_index", "source"]
         needed += OBJECT_COLUMNS if "object_map" in self.added else ()
         needed += PLACE_COLUMNS if "image" in self.added else ()
         with self.output.open_shard(unit) as file:
             present = [name for name in file.schema_arrow.names if name in {*self.schema.names, *needed}]
-            return with_untracked_objects(file.read(present, use_threads=False))
+            table = with_untracked_objects(file.read(present, use_threads=False))
+        if repeated := self.repeated.get(unit):
+            return table.filter([name not in repeated for name in table["source"].to_pylist()])
+        return table
 
     def _chosen(self, table: pa.Table) -> pa.Table:
         """Returns the chosen columns of a shard's table, with nulls for those that it lacks."""

@@ -4,22 +4,21 @@ import math
 import posixpath
 import sys
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, partial
 from itertools import accumulate, chain, compress, filterfalse, groupby, islice, takewhile
 from typing import get_args
-
-import numpy as np
-import numpy.typing as npt
 
 from gwm.common.errors import GwmError
 from gwm.config import PrepareConfig, SegmentConfig
 from gwm.formats.dataset import Dataset
 from gwm.formats.flow_folders import has_flow_folder
 from gwm.formats.input_index import Manifest
-from gwm.formats.manifest import input_key, name_hashes
+from gwm.formats.manifest import input_key
 from gwm.formats.record import DatasetRecord
+from gwm.formats.repeats import surplus_shards
 from gwm.formats.side_files import SideFiles
 from gwm.inputs.columns import TEXT, columns_of_partitions, types_of
 from gwm.inputs.files import with_size
@@ -28,13 +27,14 @@ from gwm.inputs.listed_versions import with_listed_versions
 from gwm.inputs.lists import listed_name
 from gwm.inputs.search import Search, input_root, searched_by
 from gwm.inputs.sources import find_inputs, say_repeated_keys, unpacked
-from gwm.inputs.still_images import Found, StillImages, as_sequence, joined, sources_in
+from gwm.inputs.still_images import Found, StillImages, as_sequence, joined, names_in, sources_in
 from gwm.io import storage
 from gwm.media.runs import WINDOW_CHUNKS
 from gwm.resume.comparison import name_below, was_video
 from gwm.resume.corrections import has_correction
 from gwm.resume.missing import JobScope
 from gwm.resume.moves import follow_move
+from gwm.resume.parts import PartListing
 from gwm.resume.reconcile import Reconciler
 from gwm.resume.shares import Shares, group_recordings, parse_part, share_budget
 from gwm.resume.units import Input, InputVideo, Outcome
@@ -93,8 +93,12 @@ class JobInputs:
         self._num_listed = 0
         self._listing: Iterator[Found] | None = None
         """The inputs that follow the cached ones; None if the next iteration must list them all."""
-        self._of_other_parts: list[npt.NDArray[np.uint64]] = []
-        """The name hashes of the inputs that the latest listing has left to other parts."""
+        self._by_part = PartListing(self._part, self._num_parts)
+        """What the latest complete listing has shown of each part, if the job has parts."""
+        self.processed = self._by_part
+        """The same for the listing whose inputs the job has processed."""
+        self.on_work: Callable[[], None] = lambda: None
+        """What is called whenever an input proves to need work, before anything is done about it."""
         self._has_moved = False
 
         if output is None:
@@ -158,23 +162,41 @@ class JobInputs:
         if self.config.part is None:
             yield from self._found()
             return
-        self._of_other_parts = []
+        listing = PartListing(self._part, self._num_parts)
         for batch in _in_batches(self._found()):
-            hashes = name_hashes(_names_in(batch))
-            is_own = [*map(self.is_mine, hashes.tolist())]
-            self._of_other_parts.append(hashes[np.logical_not(is_own)])
+            is_own = listing.add(batch)
             if not isinstance(batch, StillImages):
                 yield from compress(batch, is_own)
             elif own := batch.where(is_own):
                 yield own
+        self._by_part = listing
+
+    def lacking_parts(self, apart_from: Collection[int]) -> set[int]:
+        """Returns the numbers of the other parts for which this job has listed inputs without results or failures."""
+        parts = self.processed.other_parts().difference(apart_from)
+        if not parts or self.output is None:
+            return parts
+        self.forget_manifest(self.output)
+        self._manifest = self.output.read_manifest()
+        self._watch(self._manifest)
+        config = self.config
+        # Only its own part knows a video's share of a frame budget, and whether its objects are tracked.
+        is_plain = (
+            config.max_frames is None if isinstance(config, PrepareConfig) else not config.write_objects
+        )
+        with suppress(GwmError):  # the inputs may be gone by now
+            return self.processed.lacking(
+                parts, self._manifest, _in_batches(self._found()), judges_videos=is_plain
+            )
+        return parts
 
     def _new_inputs(self, manifest: Manifest, *, has_work: bool) -> Iterator[Source]:
         """Yields the inputs of all parts that have no current results. It lists them again only if there are any."""
-        if not has_work and all(map(manifest.knows_all, self._of_other_parts)):
+        if not has_work and all(manifest.knows_each(each).all() for each in self._by_part.of_other_parts):
             return
         for batch in _in_batches(self.found() if self.config.part is None else self._found()):
             sources = [*batch]
-            places = manifest.plain_places(_names_in(batch), [source.size_bytes for source in sources])
+            places = manifest.plain_places(names_in(batch), [source.size_bytes for source in sources])
             yield from filterfalse(manifest.current, compress(sources, places < 0))
 
     def of_all_parts(self) -> Iterator[Source]:
@@ -188,12 +210,14 @@ class JobInputs:
             return []
         first_files = islice(self._listed(), NUM_INSPECTED)
         first_inputs = unpacked(first_files, config.decode, NUM_INSPECTED, config.keep_columns)
-        rows = [source.columns for source in islice(first_inputs, NUM_INSPECTED)]
+        sources = [*islice(first_inputs, NUM_INSPECTED)]
+        rows = [source.columns for source in sources]
         existing_columns = {name for name, _ in chain.from_iterable(rows)}
         missing = [name for name in config.keep_columns if name not in existing_columns]
         if missing:
+            cause = next((f", and {source.fault}" for source in sources if source.fault), "")
             raise GwmError(
-                f"keep_columns: the first rows of {self.spec} have no column {', '.join(missing)}."
+                f"keep_columns: the first rows of {self.spec} have no column {', '.join(missing)}{cause}."
             )
         types = types_of(rows, config.keep_columns)
         if all(type_name == TEXT for _, type_name in types):
@@ -316,6 +340,9 @@ class JobInputs:
         """Reloads and returns the output's index of finished inputs, first freeing the old one (maybe gigabytes)."""
         self.forget_manifest(output)
         self._manifest = output.take_up(retry=retry)
+        if surplus := [entry.unit for entry in surplus_shards(output, self._manifest)]:
+            output.remove(dict.fromkeys(surplus))
+            return self.take_up(output)
         self._watch(self._manifest)
         return self._manifest
 
@@ -362,13 +389,18 @@ class JobInputs:
         for batch in _in_batches(self.found()):
             for work in collector.add(batch):
                 has_work = True
+                self.on_work()
                 reconciler.update_output()  # outdated results must go before new ones are written
                 yield from reconciler.drain_counts()
                 yield work
+            if collector.has_images:
+                self.on_work()
             reconciler.update_output()
             # A long run of finished inputs must not look like a listing that hangs.
             yield from reconciler.drain_counts()
 
+        if tidy:
+            self.processed = self._by_part
         last_images = [*collector.take_images()]
         self._finish_reconciling(reconciler, dataset, manifest, has_work=has_work or bool(last_images))
         yield from reconciler.drain_counts()
@@ -399,10 +431,6 @@ def _in_batches(found: Iterable[Found]) -> Iterator[Sequence[Source]]:
                 parts, count = [], 0
         if parts:
             yield joined(parts)
-
-
-def _names_in(batch: Sequence[Source]) -> Sequence[str]:
-    return batch.names if isinstance(batch, StillImages) else [source.name for source in batch]
 
 
 def _as_listed(video: Source) -> Source:
@@ -456,6 +484,11 @@ class _WorkCollector:
                 self._key_check.add(source, is_new=work is not None and not work.begun)
             if work is not None:
                 yield work
+
+    @property
+    def has_images(self) -> bool:
+        """Whether some images wait for their group to fill."""
+        return bool(self._images)
 
     def _add_to_groups(self, images: Sequence[Source]) -> Iterator[Input]:
         """Adds images to the current group and the following ones, and yields those that are full."""

@@ -91,7 +91,8 @@ def _check_shards(dataset: Dataset, parts: Sequence[str]) -> tuple[list[ShardEnt
     """Compares all shards with the manifest's files `parts`. Returns a row for each intact shard, and the problems."""
     expected, problems = _read_manifest(parts)
     entries = []
-    examined = in_order(lambda url: (url, _examine(url)), dataset.shards(), READERS)
+    urls = (url for url, _ in dataset.shard_sizes())
+    examined = in_order(lambda url: (url, _examine(url)), urls, READERS)
     with Progress("check", unit="shards", total=len(expected) or None) as progress:
         for shard_url, found in examined:
             listed = expected.pop(unit_of(shard_url), [])

@@ -32,6 +32,8 @@ def videos_of(inputs: JobInputs, masks: Dataset) -> Iterator[Source]:
 
 def _archived_video(masks: Dataset, entry: ShardEntry, archive_url: str) -> Source:
     """Returns the video in an archive that a shard was made from. The shard holds its position in the archive."""
+    if entry.source == entry.input_name:  # a TIFF whose stage positions were begun as one video
+        return Source(url=archive_url, name=entry.source, kind="video")
     positions = masks.read_shard(entry.unit, ["position"])["position"]
     path_in_archive = entry.source[len(entry.input_name) + 1 :]
     member = Member(archive_url, positions[0].as_py() or 0, path_in_archive)

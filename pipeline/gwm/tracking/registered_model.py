@@ -60,6 +60,20 @@ def is_unfinished(model: str) -> bool:
     return (record := read_record(model)) is not None and record.kind == "model" and "flow" in record.values
 
 
+def unfinished_error(training: str) -> GwmError:
+    """Returns the refusal to use an unfinished training as a model."""
+    is_closed = Dataset.read(training, kind="model").record.is_closed
+    finish = (
+        "finish it with the gwm that began it"
+        if is_closed
+        else "run its gwm train command again to finish it"
+    )
+    return GwmError(
+        f"The training in {without_secrets(training)} is unfinished: {finish}, or use its latest checkpoint with "
+        "allow_unfinished=true."
+    )
+
+
 def _checkpoint_copy(training: str, output: str) -> str:
     """Copies a training's newest checkpoint into `output` as a model, and returns the copy's URL.
 

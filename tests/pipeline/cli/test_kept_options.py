@@ -1,4 +1,4 @@
-"""An option that a rerun leaves out keeps the value of the last run."""
+"""An option that a rerun leaves out keeps the value of the last run over the same inputs."""
 
 import shutil
 from pathlib import Path
@@ -15,8 +15,9 @@ from gwm.config import TracksConfig
 from gwm.engine.marking import JobMark
 from gwm.extras.recordings.tracks.files import videos_with_masks
 from gwm.formats.dataset import Dataset
+from gwm.formats.kept_options import kept_values
 from gwm.inputs.sources import find_videos
-from tests.helpers.released import restore_latest
+from tests.helpers.released import RELEASED, restore, restore_latest
 
 pytestmark = pytest.mark.usefixtures("without_ray")
 
@@ -58,6 +59,50 @@ def test_an_option_that_is_left_out_keeps_its_value(
     chosen = begin(command, f"{name}={value}")
     assert begin(command) == begin(command) == chosen != plain
     assert begin(command, f"{name}={default}") == begin(command) == plain
+
+
+@pytest.mark.parametrize(
+    ("command", "option"),
+    [("segment", "frames=true"), ("segment", "decode.skip_noai=false"), ("prepare", "max_frames=8")],
+)
+def test_jobs_that_share_an_output_keep_their_own_options(command: str, option: str, tmp_path: Path) -> None:
+    def options_of_rerun(inputs: str) -> dict[str, Any]:
+        return kept_values(read_command_line(command, None, [inputs, "out"]))
+
+    plain = options_of_rerun("scenes")
+    kind: Any = "flow" if command == "prepare" else "masks"
+    Dataset.open("out", kind=kind, values={"videos": "videos"}, root=str(tmp_path / "videos"))
+    chosen = begin(command, option)
+    assert options_of_rerun("scenes") == plain
+    mark = JobMark(command, "out", read_command_line(command, None, ["scenes", "out"]))
+    mark.begin()
+    mark.finish()
+    assert options_of_rerun("scenes") == plain
+    assert plain != options_of_rerun("./videos/")
+    assert options_of_rerun("./videos/").items() <= chosen.items()
+
+
+def test_options_are_kept_when_the_inputs_have_moved() -> None:
+    words = ["flow", "estimate_flow.estimator=dis", "decode.short_side_px=32", "tracking.uri=none"]
+    assert main(["prepare", "scenes", *words, "max_frames=2"]) == 0
+    Path("scenes").rename("moved")
+    assert read_command_line("prepare", None, ["moved", *words]).max_frames == 2
+    assert read_command_line("prepare", None, ["videos", *words]).max_frames is None
+
+
+def test_the_options_that_jobs_once_shared_stay_with_those_jobs(tmp_path: Path) -> None:
+    def options_of_reruns() -> list[tuple[bool | None, bool | None]]:
+        jobs = ("days/day1", "days/day2", "photos")
+        configs = (read_command_line("segment", None, [inputs, "shared"]) for inputs in jobs)
+        return [(config.frames, config.write_files) for config in configs]
+
+    restore_latest(tmp_path, ["days"])
+    restore(RELEASED / "ae297cf5/shared", "shared", made_in="/tmp/released-ae297cf5", root=str(tmp_path))
+    assert options_of_reruns() == [(None, False), (True, False), (None, None)]
+    mark = JobMark("segment", "shared", read_command_line("segment", None, ["days/day1", "shared"]))
+    mark.begin()
+    mark.finish()
+    assert options_of_reruns() == [(None, False), (True, False), (None, None)]
 
 
 def test_a_default_counts_as_given_in_a_file_and_in_python() -> None:

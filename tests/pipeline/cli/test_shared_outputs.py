@@ -18,9 +18,11 @@ from gwm.common.errors import GwmError
 from gwm.engine.progress import UnitTotals
 from gwm.formats.dataset import Dataset
 from gwm.formats.job_states import delete_states, read_states, write_state
+from gwm.formats.manifest import name_hash
 from gwm.io import listing, storage
 from tests.helpers.fault_proxy import Faults, fault_proxy
 from tests.helpers.paths import TESTS
+from tests.helpers.released import restore
 from tests.helpers.servers import Bucket
 
 RELEASED = TESTS / "released/557ec1a1/jobs"
@@ -103,14 +105,13 @@ def test_a_finished_job_does_not_hide_an_interrupted_one(anywhere: Project) -> N
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("how", ["kill", "kill-in-checks"])
-def test_a_killed_job_is_hidden_neither_by_its_former_run_nor_by_another_job(
-    anywhere: Project, how: str
-) -> None:
+def test_a_killed_job_is_hidden_neither_by_its_former_run_nor_by_another_job(anywhere: Project) -> None:
     assert anywhere.prepare("a") == 0
     for name in ("a/8.mp4", "a/9.mp4"):
         anywhere.add_video(name)
-    anywhere.kill(how, "a")
+    anywhere.kill("kill-in-checks", "b")
+    assert not anywhere.refusal(), "it had not begun"
+    anywhere.kill("kill", "a")
     assert "videos/a was interrupted" in anywhere.refusal()
     assert anywhere.prepare("b") == 0
     assert "videos/a was interrupted" in anywhere.refusal()
@@ -140,24 +141,44 @@ def test_a_live_job_whose_clock_is_behind_is_waited_for_after_another_has_finish
         assert len({entry.source for entry in Dataset(url=anywhere.flow).table()}) == 7
 
 
-def test_a_rerun_in_parts_needs_all_of_them_again(anywhere: Project) -> None:
+def test_new_inputs_need_the_parts_that_they_belong_to(anywhere: Project) -> None:
     for _ in range(2):
         assert anywhere.prepare("a", "part=1/2") == 0
         assert "with part=2/2 has yet to run" in anywhere.refusal()
         assert anywhere.states() == ["finished", "not started"]
         assert anywhere.prepare("a", "part=2/2") == 0
         assert not anywhere.refusal()
-        anywhere.add_video("a/8.mp4")
+        for number in range(8, 12):
+            anywhere.add_video(f"a/{number}.mp4")
+
+
+def test_a_part_finds_a_video_of_another_that_is_half_done(project: Project) -> None:
+    clips = "decode.clip_frames=2"
+    assert project.prepare("a", clips) == 0
+    assert project.prepare("a", clips, "part=1/2") == 0
+    assert not project.refusal()
+    flow = Dataset(url=project.flow)
+    of_part_2 = (entry for entry in flow.entries() if name_hash(entry.source) % 2 and entry.video_units > 1)
+    Path(flow.shard_url(next(of_part_2).unit)).unlink()
+    assert project.prepare("a", clips, "part=1/2") == 0
+    assert "with part=2/2 has yet to run" in project.refusal()
+
+
+def test_parts_that_share_a_frame_budget_may_be_repeated(project: Project) -> None:
+    for part in "121":
+        assert project.prepare("a", "max_frames=2", f"part={part}/2") == 0
+    assert not project.refusal()
 
 
 @pytest.mark.parametrize("reruns", ["2", "123", "321"])
 def test_an_interrupted_part_is_resumed_alone_or_with_all_others(project: Project, reruns: str) -> None:
-    project.prepare("a", "part=1/3")
-    project.interrupt("a", "part=2/3")
-    project.prepare("a", "part=3/3")
+    clips = "decode.clip_frames=2"  # so that it is interrupted before its last one
+    project.prepare("a", clips, "part=1/3")
+    project.interrupt("a", clips, "part=2/3")
+    project.prepare("a", clips, "part=3/3")
     assert "with part=2/3 was interrupted" in project.refusal()
     for part in reruns:
-        assert project.prepare("a", f"part={part}/3") == 0
+        assert project.prepare("a", clips, f"part={part}/3") == 0
     assert not project.refusal()
 
 
@@ -176,8 +197,9 @@ def test_a_later_job_that_includes_the_inputs_of_an_interrupted_one_takes_its_pl
     project: Project, interrupted: str, later: list[str]
 ) -> None:
     project.interrupt(*interrupted.split(" "))
+    assert "was interrupted" in project.refusal()
     for job in later:
-        assert "was interrupted" in project.refusal()
+        assert "is unfinished" in project.refusal()
         assert project.prepare(*job.split(" ")) == 0
     assert not project.refusal()
 
@@ -239,7 +261,7 @@ def released(project: Project, monkeypatch: pytest.MonkeyPatch) -> Callable[[str
         ("killed", False, ["a"], 5),
         ("killed", False, ["b", "a"], 7),
         ("shared", False, ["b"], 7),
-        ("parts", True, ["a part=1/2", "a part=2/2"], 5),
+        ("parts", True, ["a part=1/2"], 5),
         ("killed-part", False, ["a part=1/2"], 5),
         ("killed-part", False, ["a part=2/2", "a part=1/2"], 5),
         ("killed-part", False, ["a"], 5),
@@ -256,6 +278,32 @@ def test_released_outputs_keep_their_state_and_resume(
         assert project.prepare(*job.split(" ")) == 0
         assert (not project.refusal()) == (number == len(jobs))
     assert len({entry.source for entry in Dataset(url=project.flow).table()}) == num_videos
+    assert shards == {shard: shard.stat().st_mtime_ns for shard in shards}
+
+
+@pytest.mark.usefixtures("released")
+@pytest.mark.parametrize(
+    ("name", "cause"),
+    [
+        ("finished", ""),
+        ("repeated-part", ""),
+        ("half-parts", "with part=2/2 has yet to run"),
+        ("killed-part", "with part=1/2 was interrupted"),
+    ],
+)
+def test_outputs_whose_parts_ran_in_rounds_are_judged_by_their_results_and_go_on(
+    project: Project, name: str, cause: str
+) -> None:
+    stored = TESTS / "released/ae297cf5" / name
+    restore(stored, project.flow, made_in="/tmp/released-ae297cf5", root=str(project.folder))
+    shards = {shard: shard.stat().st_mtime_ns for shard in Path(project.flow, "shards").iterdir()}
+    jobs = [["b"]] if name == "finished" else [["a", "part=2/2"], ["a", "part=1/2"]]
+    for job in jobs[:: -1 if name == "half-parts" else 1]:
+        assert cause in project.refusal() if cause else not project.refusal()
+        assert project.prepare(*job) == 0
+    assert not project.refusal()
+    assert len(read_states(project.flow)) == len(jobs)
+    assert len(Dataset(url=project.flow).table()) == (2 if name == "finished" else 5)
     assert shards == {shard: shard.stat().st_mtime_ns for shard in shards}
 
 

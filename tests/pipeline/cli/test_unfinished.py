@@ -12,6 +12,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import numpy as np
 import pytest
 
 import gwm
@@ -19,10 +20,12 @@ from gwm.cli import unfinished
 from gwm.cli.main import main
 from gwm.engine import liveness, progress
 from gwm.formats.job_states import read_progress, read_states, write_state
+from tests.helpers.advice import options_of
 from tests.helpers.paths import TESTS
 from tests.helpers.released import restore_latest
 
 REFUSAL = "is unfinished"
+CHECKPOINT_ADVICE = "or use its latest checkpoint with allow_unfinished=true"
 
 
 @pytest.fixture(autouse=True)
@@ -117,9 +120,43 @@ def test_a_command_that_has_waited_for_a_training_does_not_take_its_checkpoint(
     clock = SimpleNamespace(monotonic=time.monotonic, sleep=lambda _: report(half, state="interrupted"))
     monkeypatch.setattr(unfinished, "time", clock)
     config = SimpleNamespace(output=str(tmp_path / "new"), model=str(half))
-    with pytest.raises(gwm.GwmError, match="repeat this command to use its latest checkpoint"):
-        unfinished.wait_for_earlier_jobs("segment", config)
-    assert unfinished.wait_for_earlier_jobs("segment", config) == []
+    for _ in range(2):
+        with pytest.raises(gwm.GwmError, match=CHECKPOINT_ADVICE):
+            unfinished.wait_for_earlier_jobs("segment", config)
+    config.allow_unfinished = True
+    assert unfinished.wait_for_earlier_jobs("segment", config) == [str(half)]
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "segment {released}/photos new model=half",
+        "adapt {released}/photos new model=half",
+        "distill {released}/photos new model=half",
+        "train {released}/flow new initial_model=half",
+        "evaluate half {released}/truth output=new",
+        "export half new format=onnx",
+        "serve model=half",
+    ],
+)
+def test_an_unfinished_training_is_no_model_by_default(
+    command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any
+) -> None:
+    released = TESTS / "released/fb2ae98"
+    report(shutil.copytree(released / "half", tmp_path / "half"), command="train", state="interrupted")
+    monkeypatch.chdir(tmp_path)
+    assert main(command.format(released=released).split()) == 1
+    assert CHECKPOINT_ADVICE in capsys.readouterr().err
+    assert not Path("new").exists()
+    assert "allow_unfinished" in options_of(command.partition(" ")[0])
+
+
+def test_python_loads_an_unfinished_training_only_on_request() -> None:
+    half = TESTS / "released/fb2ae98/half"
+    for load in (gwm.load, gwm.AddMasks):
+        with pytest.raises(gwm.GwmError, match=CHECKPOINT_ADVICE):
+            load(half)
+    assert gwm.load(half, allow_unfinished=True)(np.zeros((8, 8, 3), np.uint8)).mask.shape == (8, 8)
 
 
 @pytest.fixture

@@ -130,6 +130,7 @@ def test_a_run_goes_on_with_its_own_shards_while_the_flow_grows(
     said = capfd.readouterr().err
     assert "resumes from step 6" in said
     assert "frames were added to the flow after this training began" in said
+    shard.unlink()
     assert train(config)["loss"] == undisturbed["loss"]  # with nothing to do
 
 

@@ -110,16 +110,6 @@ def test_a_job_whose_inputs_are_gone_is_taken_over_only_by_the_whole_folder() ->
     assert states() == ["finished", "finished"]
 
 
-def test_a_part_that_ran_before_the_interrupted_job_has_not_covered_it() -> None:
-    finish("photos", "1/2")
-    interrupt("photos/day")
-    finish("photos", "2/2")
-    assert states() == ["finished", "finished", "interrupted"]
-    for part in ("1/2", "2/2"):
-        finish("photos", part)
-    assert states() == ["finished", "finished"]
-
-
 def test_a_job_that_went_on_meanwhile_keeps_all_its_parts() -> None:
     finish("photos/day", "1/2")
     with running("photos"):

@@ -71,11 +71,14 @@ def test_sigterm_leaves_the_current_step_which_can_segment_and_go_on(
     terminate_in_step(config, 2)
     assert steps_saved(config) == [2]
     segment = ["segment", PHOTO, str(tmp_path / "masks"), f"model={config.output}", "report.num_samples=0"]
-    assert main(segment) == 0
+    assert main(segment) == 1
+    assert "run its gwm train command again to finish it" in capsys.readouterr().err
+    assert main([*segment, "allow_unfinished=true"]) == 0
     assert "is unfinished, so its checkpoint of step 2 is used" in capsys.readouterr().err
-    assert gwm.load(config.output)(PHOTO).mask.ndim == 2
+    assert gwm.load(config.output, allow_unfinished=True)(PHOTO).mask.ndim == 2
     terminate_in_step(config, 1)
     assert (steps_saved(config), main(segment)) == ([2, 3], 0)
+    assert json.loads((tmp_path / "masks/summary.json").read_text())["unfinished_inputs"] == [config.output]
     assert [path.name[-6:] for path in (tmp_path / "masks/models").iterdir()] == ["step-2"]
     summary = train(config)
     train(whole := replace(config, output=str(tmp_path / "whole")))

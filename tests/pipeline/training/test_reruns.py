@@ -67,9 +67,9 @@ def test_a_run_and_its_plan_name_every_change_of_the_flow(
     (begin_training if state == "unfinished" else train)(config)
     config, before = replace(config, num_steps=1 + (state == "extended")), files_of(config.output)
 
-    def assert_refused() -> None:
+    def assert_refused(cause: str = r"some are replaced or gone.*choose another output") -> None:
         for command in (train, planned_training):
-            with pytest.raises(GwmError, match=r"some are replaced or gone.*choose another output"):
+            with pytest.raises(GwmError, match=cause):
                 command(config)
         assert files_of(config.output) == before
 
@@ -85,9 +85,13 @@ def test_a_run_and_its_plan_name_every_change_of_the_flow(
     assert_refused()
     for path, content in contents.items():  # only added to
         path.write_bytes(content)
-    capsys.readouterr()
-    assert planned_training(config)[0].num_frames == train(config)["frames"] == num_frames
-    assert capsys.readouterr().err.count("frames were added to the flow after this training began") == 2
+    if state == "unfinished":
+        capsys.readouterr()
+        assert planned_training(config)[0].num_frames == train(config)["frames"] == num_frames
+        assert capsys.readouterr().err.count("frames were added to the flow after this training began") == 2
+        before = files_of(config.output)
+    assert_refused("is finished without them: train into another output with initial_model=")
+    added.unlink()
     with pytest.raises(GwmError, match="seed=0, not 1"):
         planned_training(replace(config, seed=1))
 

@@ -23,6 +23,7 @@ from gwm.formats.input_index import Manifest
 from gwm.formats.input_lists import is_stored_list
 from gwm.formats.manifest import KEY, VERSION, ShardEntry, entries_of, name_hash
 from gwm.formats.masks import Inputs, MaskRow
+from gwm.formats.repeats import repeated_images, surplus_shards
 from gwm.inputs.checksums import UNKNOWN, UNLISTED
 from gwm.inputs.files import present, with_size
 from gwm.inputs.kinds import MISSING, Source, is_web, suffix_of
@@ -127,7 +128,7 @@ def find_changes(
     """Compares an output with its inputs as they are now, and writes nothing.
 
     A file is read only if its folder's listing cannot tell whether it has changed. Inputs on the web count as
-    unchanged. If the inputs cannot be listed, the result has no changes, and its `is_listed` is false.
+    unchanged. If the inputs cannot be listed, the result has only repeated ones, and its `is_listed` is false.
 
     Args:
         output: a dataset of masks or flow.
@@ -137,12 +138,26 @@ def find_changes(
         only: the names of the inputs to compare; by default, all are listed and compared.
     """
     spec = images or output.record.inputs
-    if not spec:  # an empty path would be the working directory
-        return InputChanges(output, spec)
-    with suppress(GwmError, UnitError):
-        search = _ChangeSearch(output, spec, output.record.list_options(limits))
-        return search.compare_named(only) if only else search.compare_all(with_keys=with_keys)
-    return InputChanges(output, spec)
+    changes = InputChanges(output, spec)
+    with suppress(GwmError):  # whoever reads a damaged shard reports it
+        manifest = Manifest(rows=output.rows())
+        if spec:  # an empty path would be the working directory
+            with suppress(GwmError, UnitError):
+                search = _ChangeSearch(output, manifest, spec, output.record.list_options(limits))
+                changes = search.compare_named(only) if only else search.compare_all(with_keys=with_keys)
+        _mark_repeated(changes, manifest)
+    return changes
+
+
+def _mark_repeated(changes: InputChanges, manifest: Manifest) -> None:
+    """Marks the results that another shard has too, which is known even if their inputs are gone."""
+    output = changes.output
+    repeated = repeated_images(output, manifest)
+    repeated |= {entry.unit: {entry.input_name} for entry in surplus_shards(output, manifest)}
+    replaced = {name for own in changes.by_unit.values() for name in own if own[name] == "replaced"}
+    for unit, names in repeated.items():
+        for name in names - replaced:
+            changes.by_unit.setdefault(unit, {})[name] = "repeated"
 
 
 @contextmanager
@@ -170,11 +185,11 @@ class _Content(NamedTuple):
 class _ChangeSearch:
     """Compares inputs with an output's manifest. Unlike a rerun, it also looks at files that no listing shows."""
 
-    def __init__(self, output: Dataset, spec: str, limits: DecodeLimits) -> None:
+    def __init__(self, output: Dataset, manifest: Manifest, spec: str, limits: DecodeLimits) -> None:
         self._output = output
         self._spec = spec
         self._limits = limits
-        self._manifest = Manifest(rows=output.rows())
+        self._manifest = manifest
         self._changes = InputChanges(output, spec, is_listed=True)
         self._root = output.root_for(spec) or input_root(spec)
         self._comparison = ResultMatcher(self._manifest, self._root)

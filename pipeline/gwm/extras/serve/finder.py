@@ -45,7 +45,13 @@ from gwm.media.pictures import (
     overlay_objects,
     picture_size,
 )
-from gwm.tracking.registered_model import is_builtin, model_folder
+from gwm.tracking.registered_model import (
+    is_builtin,
+    is_registered,
+    is_unfinished,
+    model_folder,
+    unfinished_error,
+)
 from gwm_model.cores import survive_fork
 from gwm_model.detector.objects import Category
 from gwm_model.image_io.originals import Original, described
@@ -188,6 +194,7 @@ def load(
     device: Literal["auto", "cpu", "cuda"] = "auto",
     *,
     revision: str | None = None,
+    allow_unfinished: bool = False,
     **options: Any,
 ) -> Finder:
     """Loads the built-in model, or one from `gwm segment`, `adapt` or `train`. Raises GwmError if it is not found.
@@ -197,6 +204,7 @@ def load(
             on the Hugging Face hub. None or `builtin` is the built-in general model.
         device: `auto` uses a GPU if there is one; in a worker of Ray, only one that Ray has assigned to it.
         revision: the branch, tag or commit of a repository on the hub.
+        allow_unfinished: whether to load the latest checkpoint of a training that is unfinished.
         options: `merge`, `refine`, `input_scales`, `min_confidence`, `tiles`, `precision`, `batch_size` and `decode`
             of `gwm segment`, as `refine={"colour_cut": False}`.
     """
@@ -206,7 +214,7 @@ def load(
     where = ("cuda" if _may_use_gpus() and usable_gpus() else "cpu") if device == "auto" else device
     with as_gwm_error(RuntimeError):
         survive_fork(where)
-    opened = _open_model(model, revision)
+    opened = _open_model(model, revision, allow_unfinished=allow_unfinished)
     check_min_confidence(config, opened)
     finder = open_predictor(config, opened, where)
     return Finder(finder, str(model or "(built-in)"), config.decode)
@@ -220,7 +228,7 @@ def _may_use_gpus() -> bool:
     return not local_ray.is_worker() or bool(sys.modules["ray"].get_gpu_ids())
 
 
-def _open_model(model: str | Path | None, revision: str | None) -> Model:
+def _open_model(model: str | Path | None, revision: str | None, *, allow_unfinished: bool) -> Model:
     """Opens the built-in model, or a model from a folder, from MLflow or from the Hugging Face hub.
 
     OWNER/NAME means a repository on the hub if a revision is given, or if there is no local folder OWNER.
@@ -231,6 +239,8 @@ def _open_model(model: str | Path | None, revision: str | None) -> Model:
     if model is None or is_builtin(str(model)):
         return Model.of(builtin_segmenter(), "", "")
     if owner is None or (revision is None and Path(owner[1]).exists()):
+        if not allow_unfinished and not is_registered(str(model)) and is_unfinished(str(model)):
+            raise unfinished_error(str(model))
         with TemporaryDirectory(prefix="gwm-") as copy:
             return Model.open(model_folder(str(model), TrackingConfig(), copy))
     with as_gwm_error(ValueError):

@@ -44,7 +44,8 @@ AT_ONCE = 2
 def serve(config: ServeConfig) -> None:
     """Serves a model over HTTP until the process is stopped. Raises GwmError if it cannot listen on its port."""
     options = {name: value for name, value in asdict(config).items() if name in OPTIONS}
-    app = make_app(load(config.model, config.device, **options), config)
+    find = load(config.model, config.device, allow_unfinished=config.allow_unfinished, **options)
+    app = make_app(find, config)
     model = without_secrets(config.model or "the built-in model")
     address = f"http://{config.host}:{config.port}"
     sentence = f"serving {model} at {address}; open that address in a browser to try images. Ctrl-C stops the server."
