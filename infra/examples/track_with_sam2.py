@@ -1,6 +1,7 @@
 """Tracks the objects of my.mp4 with SAM 2, from the prompts of `gwm export masks prompts.jsonl`.
 
 SAM 2 tracks an object from a prompt in a single frame, so this script chooses the frame in which the object is largest.
+Several objects need masks of `write_objects=true`, in which each keeps its ID.
 It needs SAM 2 from December 2024 or later, and was run against a stand-in only.
 """
 

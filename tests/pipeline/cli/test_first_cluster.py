@@ -5,6 +5,7 @@ import re
 import shutil
 import sys
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -129,7 +130,10 @@ def test_the_jobs_survive_being_submitted_at_once_and_the_loss_of_a_worker(
 
 def jaccards(coco: dict[str, Any], scenes: dict[str, Scene]) -> list[float]:
     names = {image["id"]: Path(image["file_name"]).stem for image in coco["images"]}
+    objects = defaultdict(list)
+    for found in coco["annotations"]:
+        objects[names[found["image_id"]]].append(found["segmentation"])
     return [
-        jaccard(coco_mask.decode(found["segmentation"]) > 0, scenes[names[found["image_id"]]].masks[0])
-        for found in coco["annotations"]
+        jaccard(coco_mask.decode(coco_mask.merge(masks)) > 0, scenes[name].masks[0])
+        for name, masks in objects.items()
     ]

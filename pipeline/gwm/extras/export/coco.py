@@ -14,7 +14,7 @@ from gwm.common.console import printable, say, without_secrets
 from gwm.common.errors import GwmError
 from gwm.config import ExportConfig
 from gwm.extras.export.model_name import model_of_masks
-from gwm.extras.export.objects import converted_images, file_names, find_objects, object_outlines
+from gwm.extras.export.objects import check_has_tracks, converted_images, file_names, object_outlines
 from gwm.extras.export.shards import export_classes
 from gwm.extras.export.single_file import open_single_file
 from gwm.formats.job_states import read_states, unfinished_jobs
@@ -41,9 +41,8 @@ class _TrackInFrame(NamedTuple):
 def write_coco(config: ExportConfig) -> Counter[str]:
     """Writes one JSON file with `images` and `annotations`, and returns the counts for the summary.
 
-    Each object is an annotation. Without separate objects, an image's whole mask is one, unless it is empty. IDs start
-    at 1, in the order of the shards' names. Frames of folders are named by their files, or by their numbers if the
-    folder cannot be found.
+    Each object is an annotation. IDs start at 1, in the order of the shards' names. Frames of folders are named by
+    their files, or by their numbers if the folder cannot be found.
     """
     classes = export_classes(config)
     for category in classes:
@@ -66,8 +65,9 @@ def write_youtube_vis(config: ExportConfig) -> Counter[str]:
     """Writes one JSON file with `videos` and `annotations`, and returns the counts for the summary.
 
     Each track is an annotation, with a mask for each frame. Videos are sorted by name, and only one of them is in
-    memory at a time. Raises GwmError for a still image.
+    memory at a time. Raises GwmError for a still image, and for masks without tracks.
     """
+    check_has_tracks(config)
     counts: Counter[str] = Counter()
     convert = partial(_tracks_in_frame, polygons=config.polygons)
     classes = export_classes(config)
@@ -150,11 +150,11 @@ def _image_entry(row: MaskRow, name: str) -> dict[str, Any]:
     return entry
 
 
-def _encoded_annotations(row: MaskRow, *, single_class_id: int, polygons: bool) -> list[bytes]:
+def _encoded_annotations(
+    row: MaskRow, objects: Sequence[ObjectRecord], *, single_class_id: int, polygons: bool
+) -> list[bytes]:
     """Returns the encoded COCO annotation of each object of an image, still without `id` and `image_id`."""
-    annotations = (
-        _annotation(row, record, single_class_id, polygons=polygons) for record in find_objects(row)
-    )
+    annotations = (_annotation(row, record, single_class_id, polygons=polygons) for record in objects)
     return [*map(_encode_members, annotations)]
 
 
@@ -170,7 +170,7 @@ def _annotation(
         "iscrowd": 0,
         "score": row.quality if record.confidence is None else record.confidence,
     }
-    is_tracked = row.frame_index is not None and record.id not in (None, NO_TRACK)
+    is_tracked = row.frame_index is not None and row.has_object_ids and record.id != NO_TRACK
     if is_tracked:
         annotation["attributes"] = {"track_id": record.id}
     return annotation
@@ -195,17 +195,19 @@ def _frame_index(row: MaskRow) -> int:
     return row.frame_index
 
 
-def _tracks_in_frame(row: MaskRow, *, polygons: bool) -> dict[int, _TrackInFrame]:
-    """Returns a frame's tracked objects by their track IDs. Without separate objects, the whole mask is track 1."""
+def _tracks_in_frame(
+    _row: MaskRow, objects: Sequence[ObjectRecord], *, polygons: bool
+) -> dict[int, _TrackInFrame]:
+    """Returns a frame's tracked objects by their track IDs."""
     return {
-        record.id or 1: _TrackInFrame(
+        record.id: _TrackInFrame(
             class_name=record.track_class,
             segmentation=_segmentation(record, polygons=polygons),
             bbox=_bbox(record),
             area_px=record.area_px,
         )
-        for record in find_objects(row)
-        if record.id != NO_TRACK
+        for record in objects
+        if record.id is not None and record.id != NO_TRACK
     }
 
 

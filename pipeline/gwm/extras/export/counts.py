@@ -10,10 +10,11 @@ import pyarrow as pa
 
 from gwm.common.console import say
 from gwm.config import ExportConfig
-from gwm.extras.export.objects import converted_images, file_names, object_columns, objects_or_components
+from gwm.extras.export.objects import converted_images, file_names, object_columns
 from gwm.extras.export.shards import mask_dataset
 from gwm.extras.export.tables import INTEGER, TEXT, Row, Table, count_column
 from gwm.formats.masks import MaskRow
+from gwm.formats.objects import ObjectRecord
 from gwm_model.detector.objects import Category
 
 SCHEMA = pa.schema({"image": TEXT, "source": TEXT, "frame_index": INTEGER, "objects": INTEGER})
@@ -40,9 +41,11 @@ def write_counts(config: ExportConfig) -> Counter[str]:
     return summary_counts
 
 
-def _count_objects(classes: Sequence[Category], row: MaskRow) -> dict[str, int]:
+def _count_objects(
+    classes: Sequence[Category], _row: MaskRow, objects: Sequence[ObjectRecord]
+) -> dict[str, int]:
     """Counts an image's objects in all and for each class, and returns the numbers by the names of their columns."""
-    by_class = Counter(record.category for record in objects_or_components(row))
+    by_class = Counter(record.category for record in objects)
     class_columns = {count_column(category.name): by_class[category] for category in classes}
     return {"objects": by_class.total(), **class_columns}
 

@@ -30,6 +30,7 @@ from gwm.extras.export.folders import (
 from gwm.extras.export.labels import write_cvat, write_label_studio, write_yolo
 from gwm.extras.export.model_name import model_fields
 from gwm.extras.export.mot import write_cvat_mot, write_mot
+from gwm.extras.export.objects import WITH_TRACKS
 from gwm.extras.export.parquet import write_parquet
 from gwm.extras.export.prompts import write_prompts
 from gwm.extras.export.shards import CheckedExport, first_failure, mask_dataset
@@ -111,8 +112,6 @@ WITH_IMAGES = (
 """The formats that contain the images, or need their sizes. By default, these are the inputs of the masks."""
 WITH_OBJECTS = ("coco", "yolo", "yolo_boxes", "label_studio", "cvat", "prompts", "parquet", "counts")
 """The formats that contain the objects of single images and frames."""
-WITH_TRACKS = ("youtube_vis", "tracks", "objects", "mot", "cvat_mot")
-"""The formats that follow objects throughout a video."""
 VIDEO_TABLES = (*TABLES, "mot", "cvat_mot")
 """The formats that keep the results of a video that has been replaced. Its status in the tables says so."""
 
@@ -181,8 +180,9 @@ def _changes_to_leave_out(format_name: str) -> tuple[Change, ...]:
 def _report_outdated_results(changes: InputChanges, left_out: Collection[Change]) -> None:
     """Warns of each kind of change among the inputs. Raises GwmError if all results are left out."""
     found = {change for of_unit in changes.by_unit.values() for change in of_unit.values()}
-    if found and not changes.has_unchanged and found.issubset(left_out):
-        sentence = changes.sentence(max(found), "and nothing else is left to export")
+    lost = found - {"repeated"}  # a repeated result has a twin that stays
+    if lost and not changes.has_unchanged and lost.issubset(left_out):
+        sentence = changes.sentence(max(lost), "and nothing else is left to export")
         raise GwmError(f"{sentence} If the inputs are not in {changes.spec}, give their path with images=.")
     for change in CAUSES:
         if change not in found:

@@ -38,6 +38,7 @@ from gwm.extras.export.objects import (
     file_names,
     find_objects,
     joined,
+    min_component_area,
     object_columns,
     object_outlines,
 )
@@ -97,12 +98,15 @@ def write_yolo(config: ExportConfig) -> Counter[str]:
     keeps_subfolders = input_root(str(config.images)) == images_folder
     class_indices = _yolo_class_indices(export_classes(config, single_class_id=0))
     polygons = config.format == "yolo"
+    min_area = min_component_area(dataset)
     names = plain_names(dataset)
     images = list[ExportedImage]()
 
     def write_image(row: MaskRow, name: str, jpeg: bytes) -> None:
         with readable_mask(row.source):
-            labels = sandboxed(config.decode, _yolo_label_file, row, class_indices, polygons=polygons)
+            labels = sandboxed(
+                config.decode, _yolo_label_file, row, min_area, class_indices, polygons=polygons
+            )
         path = _path_without_suffix(row, name, names)
         key = _rename_images_folders(path) if keeps_subfolders else _flatten_path(path, manifest)
         folder.write(f"images/{key}.jpg", jpeg)
@@ -169,11 +173,13 @@ def _flatten_path(path: str, manifest: Manifest) -> str:
     return prefix + flat.encode()[-max_tail_bytes:].decode(errors="ignore")
 
 
-def _yolo_label_file(row: MaskRow, class_indices: Mapping[str, int], *, polygons: bool) -> str:
+def _yolo_label_file(
+    row: MaskRow, min_area: float, class_indices: Mapping[str, int], *, polygons: bool
+) -> str:
     """Returns the text of an image's label file: a line for each object, with its class index and coordinates."""
     single_index = next(iter(class_indices.values()))
     lines = []
-    for record in find_objects(row):
+    for record in find_objects(row, min_area):
         class_index = class_indices[record.category.name] if record.category else single_index
         lines.append(f"{class_index} {_yolo_coordinates(row, record, polygons=polygons)}\n")
     return "".join(lines)
@@ -240,11 +246,13 @@ def _label_studio_address(marked_url: str, served_folder: str) -> str:
     return without_secrets(url) if may_hold_secrets else url
 
 
-def _label_studio_regions(row: MaskRow, *, default_label: str) -> list[dict[str, Any]]:
+def _label_studio_regions(
+    row: MaskRow, objects: Sequence[ObjectRecord], *, default_label: str
+) -> list[dict[str, Any]]:
     """Returns a polygon region for each object of an image, with IDs that count from 1."""
     return [
         _label_studio_region(row, record, str(position), _label_of(record, default_label))
-        for position, record in enumerate(find_objects(row), 1)
+        for position, record in enumerate(objects, 1)
     ]
 
 
@@ -326,11 +334,13 @@ def _cvat_header(config: ExportConfig, *, has_confidences: bool) -> str:
     return CVAT_BEGIN.format("".join(CVAT_LABEL.format(name, attributes) for name in names), model)
 
 
-def _cvat_shapes(row: MaskRow, *, default_label: str, polygons: bool) -> str:
+def _cvat_shapes(
+    _row: MaskRow, objects: Sequence[ObjectRecord], *, default_label: str, polygons: bool
+) -> str:
     """Returns a line of XML for each object of an image: a `polygon` element, or else a `mask` element."""
     tag = "polygon" if polygons else "mask"
     elements = []
-    for record in find_objects(row):
+    for record in objects:
         geometry = _cvat_polygon(record) if polygons else _cvat_mask(record)
         label = _label_of(record, default_label)
         attributes = _xml_attributes(label=label, source="auto", occluded=0, **geometry, z_order=0)

@@ -26,9 +26,9 @@ def write_mot(config: ExportConfig) -> Counter[str]:
     """Writes SEQUENCE.txt for each video, and returns the counts for the summary."""
     folder = ExportFolder(config.output)
     counts = Counter(rows=0)
-    for name, lines in mot_sequences(config, counts):
+    for name, video in mot_sequences(config, counts):
         with folder.open(f"{name}.txt") as file:
-            file.writelines(lines)
+            file.writelines(mot_lines(video, config, counts))
     return folder.finish(counts)
 
 
@@ -38,7 +38,8 @@ def write_cvat_mot(config: ExportConfig) -> Counter[str]:
     counts = Counter(rows=0)
     one_line_names = [" ".join(category.name.splitlines()) for category in export_classes(config)]
     label_lines = [f"{name}\n".encode() for name in one_line_names]
-    for name, lines in mot_sequences(config, counts):
+    for name, video in mot_sequences(config, counts):
+        lines = mot_lines(video, config, counts)
         with folder.open(f"{name}.zip") as file, zipfile.ZipFile(file, "w") as archive:
             for path, content in (("gt/gt.txt", lines), ("gt/labels.txt", label_lines)):
                 member = zipfile.ZipInfo(path)  # has a fixed date, so that equal tracks give equal bytes
@@ -48,14 +49,14 @@ def write_cvat_mot(config: ExportConfig) -> Counter[str]:
     return folder.finish(counts)
 
 
-def mot_sequences(config: ExportConfig, counts: Counter[str]) -> Iterator[tuple[str, Iterator[bytes]]]:
-    """Yields each video's sequence name and its lines, and adds to `counts` what is exported or left out."""
+def mot_sequences(config: ExportConfig, counts: Counter[str]) -> Iterator[tuple[str, VideoMasks]]:
+    """Yields each video's sequence name and its masks, and adds to `counts` what is exported or left out."""
     dataset = mask_dataset(config)
     input_root = dataset.root_for(dataset.record.inputs) or dataset.record.inputs
     video_by_name: dict[str, str] = {}
     for video in ExportedVideos(config, counts):
         name = folder_of(video.name, _sequence_name(video.name, input_root), video_by_name)
-        yield name, _mot_lines(video, config, counts)
+        yield name, video
 
 
 def _sequence_name(video_name: str, input_root: str) -> str:
@@ -69,7 +70,7 @@ def _sequence_name(video_name: str, input_root: str) -> str:
     return video_folder(video_name).removesuffix(f"/{FRAMES_FOLDER}")
 
 
-def _mot_lines(video: VideoMasks, config: ExportConfig, counts: Counter[str]) -> Iterator[bytes]:
+def mot_lines(video: VideoMasks, config: ExportConfig, counts: Counter[str]) -> Iterator[bytes]:
     """Yields a line for each object in each frame of a video, also where it is hidden and its box is interpolated.
 
     Pixels count from 1, but for CVAT from 0. CVAT's class is a line number in labels.txt.

@@ -12,22 +12,28 @@ from typing import TypeVar
 import cv2
 import numpy as np
 
+from gwm.common.errors import GwmError
 from gwm.config import ExportConfig
 from gwm.extras.export.shards import FileNames, by_source, map_shards, mask_dataset, rows_to_export
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import MaskRow, readable_mask
-from gwm.formats.objects import OBJECT_COLUMNS, ObjectList, ObjectRecord
-from gwm.formats.rle import decode_mask, is_empty, run_lengths, tight_box
+from gwm.formats.objects import OBJECT_COLUMNS, ObjectRecord
+from gwm.formats.rle import decode_mask, encode_boxes, is_empty, run_lengths, tight_box
 from gwm.inputs.sandbox import allow_more_time, sandboxed
 from gwm.media.images import Mask
-from gwm_model.postprocessing.components import separate_objects, split_components
+from gwm_model.detector.objects import component_instances
+from gwm_model.postprocessing.components import MIN_AREA
 
 T = TypeVar("T")
 Outline = list[tuple[float, float]]
 """A polygon's corners as x and y in pixels, without repeating the first. An image spans (0, 0) to (width, height)."""
 NameImages = Callable[[Sequence[MaskRow]], Sequence[str]]
 """Takes mask rows of one image or video, and returns the name that the export gives each row's image."""
+Convert = Callable[[MaskRow, Sequence[ObjectRecord]], T]
+"""Takes a mask row and its objects, and returns what a format stores of them."""
 
+WITH_TRACKS = ("youtube_vis", "tracks", "objects", "mot", "cvat_mot")
+"""The formats that follow objects throughout a video."""
 TOLERANCE_PX = 0.5
 """How far a simplified outline may lie from the edge of its pixels. It then has a third of the corners."""
 FINE_PIXELS = 2**22
@@ -38,11 +44,11 @@ def converted_images(
     config: ExportConfig,
     names_of: NameImages,
     counts: Counter[str],
-    convert: Callable[[MaskRow], T],
+    convert: Convert[T],
     *,
     sort_by_source: bool = False,
 ) -> Iterator[tuple[MaskRow, str, T]]:
-    """Yields the mask row, the name and `convert(row)` of each image or frame to export.
+    """Yields the mask row, the name and the result of `convert` for each image or frame to export.
 
     Several shards are converted at once, each in a sandbox process, so `convert` must be picklable.
 
@@ -50,17 +56,18 @@ def converted_images(
         config: the export's options.
         names_of: gives the images their names.
         counts: gets the numbers of the images that were read or left out, for the summary.
-        convert: turns a row into what the format stores of it.
+        convert: turns a row and its objects into what the format stores of them.
         sort_by_source: whether to order the shards by the names of their inputs, which keeps those of a video
             together. By default, they come in the order of their files.
     """
     dataset = mask_dataset(config)
+    min_area = min_component_area(dataset)
 
     def convert_shard(shard: str) -> tuple[Iterator[tuple[MaskRow, str, T]], Counter[str]]:
         rows, shard_counts = rows_to_export(shard, config, object_columns(dataset))
         names = [name for source_rows in by_source(rows) for name in names_of(source_rows)]
         with readable_mask(shard):
-            converted = sandboxed(config.decode, _convert_rows, convert, rows) if rows else []
+            converted = sandboxed(config.decode, _convert_rows, convert, rows, min_area) if rows else []
         return zip(rows, names, converted, strict=True), shard_counts
 
     shards = list(dataset.shards())
@@ -71,13 +78,13 @@ def converted_images(
         yield from images
 
 
-def _convert_rows(convert: Callable[[MaskRow], T], rows: Sequence[MaskRow]) -> list[T]:
+def _convert_rows(convert: Convert[T], rows: Sequence[MaskRow], min_area: float) -> list[T]:
     """Converts rows inside the sandbox, and extends its time limit after each, so that the limit applies per row."""
     converted = []
     for row in rows:
         began_s = time.monotonic()
         with readable_mask(row.source):
-            converted.append(convert(row))
+            converted.append(convert(row, find_objects(row, min_area)))
         allow_more_time(time.monotonic() - began_s)
     return converted
 
@@ -92,28 +99,32 @@ def object_columns(dataset: Dataset) -> Sequence[str]:
     return OBJECT_COLUMNS if dataset.record.number("write_objects") else ()
 
 
-def find_objects(row: MaskRow) -> list[ObjectRecord]:
-    """Returns a row's separate objects if it stores them, or else its whole mask as one object; never empty ones."""
-    # An instance head, whose objects have confidences, also finds objects where the foreground mask is empty.
-    if not (row.area_fraction or row.has_confidences):
-        return []
-    if row.has_object_ids:
-        records = row.objects.records
-    else:
-        records = [ObjectRecord(rle=row.mask_rle or b"", size_px=row.size_px)]
-    return [record for record in records if not is_empty(record.rle)]
+def check_has_tracks(config: ExportConfig) -> None:
+    """Raises GwmError if the format follows objects, and the masks have no separate ones."""
+    if config.format in WITH_TRACKS and not object_columns(mask_dataset(config)):
+        raise GwmError(
+            f"{config.masks} has no tracks, because its objects were not told apart: run gwm segment into a new output "
+            "with write_objects=true."
+        )
 
 
-def objects_or_components(row: MaskRow, *, merge_components: bool = False) -> list[ObjectRecord]:
-    """Returns a row's separate objects if it stores them, or else the connected components of its mask.
+def min_component_area(dataset: Dataset | None) -> float:
+    """Returns the share of an image below which a component of a mask is a speck. Tiles find smaller objects."""
+    tiles = dataset.record.number("tiles") if dataset else 1
+    return MIN_AREA / (tiles or 1) ** 2
 
-    Tiny components are dropped. With `merge_components`, the others are returned as a single object.
+
+def find_objects(row: MaskRow, min_area: float) -> list[ObjectRecord]:
+    """Returns the objects that all labels, counts and scores see in an image or frame.
+
+    These are the row's separate objects if it stores them. Otherwise they are its mask's connected components that
+    cover `min_area` of the image, numbered from the largest.
     """
-    if row.has_object_ids or not row.area_fraction:
-        return find_objects(row)
-    mask = decode_mask(row.mask_rle or b"", *row.size_px)
-    object_masks = [split_components(mask) > 0] if merge_components else separate_objects(mask)
-    return [record for record in ObjectList.of_masks(object_masks) if not is_empty(record.rle)]
+    if row.separates_objects:
+        return [record for record in row.objects if not is_empty(record.rle)]
+    components = component_instances(decode_mask(row.mask_rle or b"", *row.size_px), min_area, confidence=1.0)
+    rles = encode_boxes([(each.mask, each.left, each.top) for each in components], row.size_px)
+    return [ObjectRecord(rle=rle, size_px=row.size_px, id=number) for number, rle in enumerate(rles, 1)]
 
 
 def cropped_mask(record: ObjectRecord) -> tuple[Mask, tuple[int, int]]:

@@ -7,7 +7,8 @@ Each object of each image or frame is a line of JSON, with the arguments of `SAM
 
 Points are x and y, a box is left, top, right and bottom. The right column and the bottom row belong to the box, as in
 the boxes with which SAM 2 was trained. The objects of an instance head also have their `confidence`. In a video, those
-that belong to no track have the `object_id` 0. A model with classes adds `class` and `class_id`.
+that belong to no track have the `object_id` 0. Without separate objects, the components of each mask are numbered from
+the largest. A model with classes adds `class` and `class_id`.
 """
 
 import json
@@ -18,7 +19,7 @@ from typing import Any
 import numpy as np
 
 from gwm.config import ExportConfig
-from gwm.extras.export.objects import converted_images, cropped_mask, objects_or_components
+from gwm.extras.export.objects import converted_images, cropped_mask
 from gwm.extras.export.single_file import open_single_file
 from gwm.formats.masks import MaskRow
 from gwm.formats.objects import ObjectRecord
@@ -45,14 +46,9 @@ def _empty_names(rows: Sequence[MaskRow]) -> list[str]:
     return [""] * len(rows)
 
 
-def _image_prompts(row: MaskRow) -> list[dict[str, Any]]:
-    """Returns a prompt for each object of an image or frame.
-
-    Without separate objects, each connected component of a still image's mask is an object. A frame's mask is then a
-    single object, because the components of two frames cannot be matched.
-    """
+def _image_prompts(row: MaskRow, objects: Sequence[ObjectRecord]) -> list[dict[str, Any]]:
+    """Returns a prompt for each object of an image or frame."""
     image_fields = {name: getattr(row, name) for name in ("source", "frame_index", "height_px", "width_px")}
-    objects = objects_or_components(row, merge_components=row.frame_index is not None)
     return [image_fields | _object_fields(record) for record in objects]
 
 

@@ -2,7 +2,7 @@
 
 An event is a span of time in which a video shows an object. A track is one object throughout a video. A zone is a
 region of the frame that the user has named. Times are seconds from a video's start, as a player shows them. They are
-null, as are speeds, for a TIFF stack that states none.
+null, as are speeds, for an input that states neither times nor a frame rate.
 """
 
 from collections import Counter
@@ -12,10 +12,10 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
-from gwm.common.console import Progress, printable, say, say_once
+from gwm.common.console import Progress, inform, printable, say, say_once
 from gwm.common.errors import GwmError
 from gwm.config import ExportConfig
-from gwm.extras.export.objects import object_columns
+from gwm.extras.export.objects import check_has_tracks, object_columns
 from gwm.extras.export.shards import CheckedExport, NoTracksError, has_min_quality, mask_dataset, why_left_out
 from gwm.extras.export.tables import FLOAT, INTEGER, TEXT, Row, Table, count_column
 from gwm.extras.export.track_rows import (
@@ -50,7 +50,7 @@ class ExportedVideos:
         """Reads all videos' masks to find their events, and warns of videos whose results are not to be trusted.
 
         `counts` gets the numbers for the export's summary. Raises GwmError if no video has masks, unless the table
-        `videos` can still list some.
+        `videos` can still list some, and if the format needs tracks that the masks lack.
         """
         self.config = config
         self.counts = counts
@@ -67,6 +67,7 @@ class ExportedVideos:
                 f"format={config.format} needs masks of videos, and {config.masks} has none"
                 + (f"; {warning}" if warning else ".")
             )
+        check_has_tracks(config)
         self._zones = Zones.read(config.zones, config.decode, all_videos.names) if config.zones else None
         self.masks: dict[str, VideoMasks] = {}
         """The masks of each video that has any, by its name."""
@@ -368,6 +369,11 @@ def write_table(config: ExportConfig) -> Counter[str]:
     videos = ExportedVideos(config, Counter())
     table = TABLES[config.format](videos)
     table.write(config)
+    if untimed := [name for name, video in videos.masks.items() if not has_seconds(video)]:
+        inform(
+            f"gwm: times and speeds are empty for inputs that state no frame rate, such as {printable(untimed[0])}: "
+            "gwm segment takes one as decode.frame_rate."
+        )
     return videos.counts
 
 

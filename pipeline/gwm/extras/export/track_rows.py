@@ -19,14 +19,13 @@ import cv2
 
 from gwm.common.console import printable, say_once
 from gwm.config import ExportConfig
-from gwm.extras.export.objects import object_columns
 from gwm.extras.export.passages import Passages, pixel_of
 from gwm.extras.export.shards import has_min_object_score, has_min_quality, mask_dataset, no_tracks_error
 from gwm.extras.export.tables import Row
 from gwm.extras.recordings.events import rows_without_breaks
 from gwm.extras.recordings.videos import VideoMasks
 from gwm.formats.masks import readable_mask
-from gwm.formats.objects import ID_COLUMN, NO_TRACK, ObjectRecord, columns_to_read, objects_in
+from gwm.formats.objects import ID_COLUMN, NO_TRACK, OBJECT_COLUMNS, ObjectRecord, columns_to_read, objects_in
 from gwm.formats.rle import decode_mask, is_empty, tight_box
 from gwm.inputs.sandbox import sandboxed
 from gwm.media.images import Mask
@@ -52,17 +51,11 @@ def track_rows(
     With `with_hidden`, an object also gets interpolated rows in the gaps of its track where it may be hidden. These
     have no `area_px`, and their `hidden` is true. `counts` gets the number of rows, and of what thresholds leave out.
     """
-    columns = object_columns(mask_dataset(config))
-    if not columns:
-        say_once(
-            "gwm: these masks have no separate objects, so each whole mask is exported as object 1; gwm segment with "
-            "write_objects=true tells objects apart."
-        )
-    reappearances = _find_reappearances(video, columns, config) if with_hidden and columns else {}
+    reappearances = _find_reappearances(video, config) if with_hidden else {}
     gap_filler = _GapFiller(reappearances, max_missed_s=MAX_MISSED_S if video.has_head_objects else 0.0)
     track_ids: set[int] = set()
     frames_by_num_objects: Counter[int] = Counter()
-    for frames in _read_frames(video, columns, config, counts):
+    for frames in _read_frames(video, config, counts):
         for frame, visible in zip(frames, _observe_in_sandbox(video, frames, config), strict=True):
             track_ids |= visible.keys()
             frames_by_num_objects[len(visible)] += 1
@@ -103,7 +96,7 @@ def count_tracks(
     """
     classes: dict[int, str | None] = {}
     passages = defaultdict[int, Passages](Passages)
-    for frames in _read_frames(video, object_columns(mask_dataset(config)), config, Counter()):
+    for frames in _read_frames(video, config, Counter()):
         for frame in frames:
             classes |= {track_id: record.track_class for track_id, record in frame["objects"].items()}
         if zones:  # only these need the masks decoded
@@ -156,9 +149,7 @@ class _GapFiller:
                 self._last_seen.pop(track_id, None)
 
 
-def _find_reappearances(
-    video: VideoMasks, columns: Sequence[str], config: ExportConfig
-) -> dict[int, deque[Row]]:
+def _find_reappearances(video: VideoMasks, config: ExportConfig) -> dict[int, deque[Row]]:
     """Returns for each track with gaps the first observation after each gap, in the order of time.
 
     This is a separate pass over the video, because an object may reappear hours later.
@@ -166,7 +157,7 @@ def _find_reappearances(
     reappearances: dict[int, deque[Row]] = {}
     earlier_ids: set[int] = set()
     previous_frame_ids: set[int] = set()
-    for frames in _read_frames(video, columns, config, Counter()):
+    for frames in _read_frames(video, config, Counter()):
         with_reappearing = []
         for frame in frames:
             current_ids = set(frame["objects"])
@@ -221,30 +212,28 @@ def _box_distance(one: Row, other: Row) -> float:
 
 
 def _read_frames(
-    video: VideoMasks, columns: Sequence[str], config: ExportConfig, counts: Counter[str]
+    video: VideoMasks, config: ExportConfig, counts: Counter[str]
 ) -> Iterator[list[dict[str, Any]]]:
     """Yields a video's frames, one shard at a time, each with the tracked `objects` that pass the thresholds.
 
-    `columns` are those of separate objects, or empty if there are none. What the thresholds leave out is added to
-    `counts`. Raises NoTracksError if the video has separate objects, and is not tracked yet.
+    What the thresholds leave out is added to `counts`. Raises NoTracksError if the video is not tracked yet.
     """
     frame_columns = ["height_px", "width_px", "quality"]
     if config.min_object_score:
         frame_columns.append("object_score")
-    mask_columns = columns or ["mask_rle"]
+    mask_columns = [*OBJECT_COLUMNS]
     if video.has_head_objects:  # only an instance head's objects have confidences, and boxes of their own
         mask_columns = columns_to_read(mask_dataset(config))
     for frames in rows_without_breaks(video, [*frame_columns, *mask_columns]):
         for frame in frames:
-            if columns and frame[ID_COLUMN] is None:
+            if frame[ID_COLUMN] is None:
                 raise no_tracks_error(video.name, config)
             with readable_mask(video.name):
                 objects = _tracked_objects(frame) if _passes_thresholds(frame, config, counts) else {}
             frame["objects"] = _confident_objects(objects, config, counts)
             frame["num_seen"] = len(frame["objects"])
-            for (
-                name
-            ) in mask_columns:  # `objects` has the masks now, and they should not go to the sandbox twice
+            # `objects` has the masks now, and they should not go to the sandbox twice.
+            for name in mask_columns:
                 del frame[name]
         yield frames
 
@@ -262,9 +251,7 @@ def _passes_thresholds(frame: Row, config: ExportConfig, counts: Counter[str]) -
 
 
 def _tracked_objects(frame: Row) -> dict[int, ObjectRecord]:
-    """Returns a frame's tracked objects by their track IDs. Without separate objects, the whole mask is track 1."""
-    if ID_COLUMN not in frame:
-        return {1: ObjectRecord(rle=frame["mask_rle"], size_px=(frame["height_px"], frame["width_px"]))}
+    """Returns a frame's tracked objects by their track IDs."""
     return {
         record.id: record for record in objects_in(frame) if record.id is not None and record.id != NO_TRACK
     }

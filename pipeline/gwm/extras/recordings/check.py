@@ -25,6 +25,7 @@ from gwm.extras.recordings import changes, scenery
 from gwm.extras.recordings.events import collect_activity
 from gwm.extras.recordings.status import incomplete_videos
 from gwm.extras.recordings.students.records import pseudo_label_agreement, segmentation_method
+from gwm.extras.recordings.time_of_day import has_seconds
 from gwm.extras.recordings.videos import VideoMasks, shards_by_video
 from gwm.formats.manifest import ShardEntry
 from gwm.formats.masks import MaskRow, mask_rows
@@ -276,8 +277,11 @@ class CheckVideo(Stage[VideoToCheck, CheckUpdate]):
             chosen = frames.pick(summaries.frame_numbers[list(positions)].tolist())
             return chosen.read(*scenery.SIZE_PX, self._limits).transpose(0, 2, 3, 1)
 
+        numbers = None if has_seconds(video) else summaries.frame_numbers
         return scenery.background_warning(
-            scenery.SegmentedVideo(summaries.times_s, summaries.has_foreground, read_masks, read_images)
+            scenery.SegmentedVideo(
+                summaries.times_s, summaries.has_foreground, read_masks, read_images, numbers
+            )
         )
 
     def _read_row(self, video: VideoMasks, frame_number: int) -> MaskRow:

@@ -46,6 +46,14 @@ class SegmentedVideo(NamedTuple):
     has_foreground: npt.NDArray[np.bool_]
     read_masks: Callable[[Sequence[int]], list[Mask]]
     read_images: Callable[[Sequence[int]], Images]
+    frame_numbers: npt.NDArray[np.int64] | None = None
+    """The numbers by which a warning names the frames, if their true times are unknown."""
+
+    def moment(self, position: int) -> str:
+        """Returns what a warning calls the frame at a position."""
+        if self.frame_numbers is None:
+            return timecode(self.times_s[position])
+        return f"frame {self.frame_numbers[position]}"
 
 
 def background_warning(video: SegmentedVideo) -> str:
@@ -86,8 +94,9 @@ def _static_foreground_warning(video: SegmentedVideo, positions: np.ndarray, mas
     near_still = cv2.dilate(still.view(np.uint8), np.ones((11, 11), np.uint8)) > 0
     has_other_foreground = (masks[span] & ~near_still).sum((1, 2)) >= MIN_AREA_PX
     if is_wide_and_sparse or np.mean(has_other_foreground) >= 0.5:
+        middle = span_positions[len(span_positions) // 2]
         return (
-            f"around {timecode(times_s[span].mean())}, its masks mark something that never moves: the scene "
+            f"around {video.moment(middle)}, its masks mark something that never moves: the scene "
             "may have shifted, or an object was put down"
         )
     return ""

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Literal, NamedTuple
 
 from gwm.common.console import printable
-from gwm.extras.recordings.events import Activity, timecode
+from gwm.extras.recordings.events import Activity
 from gwm.formats.dataset import Dataset, quarantine_entry
 from gwm.formats.input_index import Manifest
 from gwm.formats.manifest import ShardEntry
@@ -56,7 +56,7 @@ class Statuses:
             return Status("unfinished", f"it has no event, and has not been checked: {RERUN_ADVICE}")
         start_s, end_s = activity.span_s
         if self._has_time_range and end_s - start_s < activity.length_s - 0.1:
-            return Status("unfinished", f"only {timecode(start_s)} to {timecode(end_s)} was segmented")
+            return Status("unfinished", "only its part between decode.start_s and decode.end_s was segmented")
         return Status("empty")
 
 

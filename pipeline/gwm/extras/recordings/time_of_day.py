@@ -16,7 +16,6 @@ from typing import Literal, Protocol
 from gwm.common.console import printable, say_once
 from gwm.config import ClockConfig
 from gwm.extras.recordings.file_names import FileName, parse_recording_name, without_numbers
-from gwm.inputs.kinds import TIFF_SUFFIXES, suffix_of
 from gwm.media.ffmpeg.clock import Clock
 
 ClockSource = Literal["", "container", "container_end", "name", "chapter"]
@@ -61,9 +60,6 @@ CLOCK_CHANGE = "the offset from UTC is unknown for {}: the clocks were changed i
 MAY_BE_UTC = (
     "the time stated in {} is read as local time: if that camera writes UTC, give clock.time_zone=UTC"
 )
-NO_STAMPS = (
-    "there are no time stamps in {}: if the times are wrong, give gwm segment the true decode.frame_rate"
-)
 
 
 class Recording(Protocol):
@@ -76,8 +72,8 @@ class Recording(Protocol):
 
 
 def has_seconds(video: Recording) -> bool:
-    """Whether tables give a video's times. A TIFF stack that states none may span milliseconds or days."""
-    return video.clock.stamps != "none" or suffix_of(video.name) not in TIFF_SUFFIXES
+    """Whether a video's times are known. Frames without time stamps or a stated rate may span milliseconds or days."""
+    return video.clock.stamps != "none"
 
 
 @dataclass(slots=True, kw_only=True)
@@ -154,7 +150,8 @@ def start_times(videos: Sequence[Recording], config: ClockConfig) -> dict[str, S
             file.name.time and not file.name.may_be_counter for file in files
         )
         for file in files:
-            _choose_time(file, file.name.time if uses_names else None, config)
+            if has_seconds(file.video):
+                _choose_time(file, file.name.time if uses_names else None, config)
         files.sort(key=_File.sort_key)
         if zone:
             _convert_to_zone(files, zone)
@@ -215,7 +212,6 @@ def _choose_time(file: _File, name_time: datetime | None, config: ClockConfig) -
         and file.name.chapter is None
         and file.zone
         and config.time_zone != "UTC",
-        NO_STAMPS: clock.stamps == "none" and has_seconds(file.video),
     }
     file.warnings += [warning for warning, applies in conditions.items() if applies]
 

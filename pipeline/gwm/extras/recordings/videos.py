@@ -25,10 +25,16 @@ from gwm.media.ffmpeg.index import FPS, VideoIndex
 from gwm.media.video import probe
 from gwm.roi import RegionsOfInterest
 
-FRAME_SELECTION_OPTIONS = ("stride", "fps", "start_s", "end_s")
+FRAME_SELECTION_OPTIONS = ("stride", "fps", "frame_rate", "start_s", "end_s")
 """The options `decode.*` that decide which frames get a mask."""
 _cached_inputs = lru_cache(maxsize=1)(Inputs)
 """Keeps the last inputs, so that a list of them is read once for all its videos."""
+
+
+def recorded_selection(output: Dataset) -> FrameSelection:
+    """Returns the options by which an output's job has selected the frames of its videos."""
+    options = output.record.section("decode")
+    return FrameSelection(**{key: options[key] for key in FRAME_SELECTION_OPTIONS if key in options})
 
 
 def shards_by_video(entries: Iterable[ShardEntry]) -> dict[str, list[ShardEntry]]:
@@ -117,7 +123,10 @@ class VideoMasks:
         self.has_head_objects = output.record.frames_as_stills and bool(output.record.number("write_objects"))
         """Whether its rows have the objects of an instance head."""
         self._corrected_times_s: Seconds | None = None
+        self._has_stamps = all(shard.first.pts_s is not None for shard in self._shards)
         self.clock = self._shards[0].clock or Clock(0.0, 1 / FPS, "")
+        if not self._has_stamps:
+            self.clock = self.clock._replace(stamps="none")
         if not all(shard.clock and shard.clock.num_masks for shard in self._shards):
             self._correct_times(images)
         if output.record.is_closed and all(self.size_px):  # today, such a video would have failed
@@ -143,9 +152,7 @@ class VideoMasks:
                 length_s=self._time_s(last_shard, *last_shard.last) + self.clock.step_s
             )
             return
-        options = output.record.section("decode")
-        selection = FrameSelection(**{key: options[key] for key in FRAME_SELECTION_OPTIONS if key in options})
-        selected = index.selected(selection)
+        selected = index.selected(recorded_selection(output))
         segmented = np.concatenate([self._frame_numbers(entry) for entry in self.entries])
         if len(self.entries) < self.entries[0].video_units:  # the job was stopped, or some frames have failed
             segmented = np.union1d(segmented, selected)
@@ -227,6 +234,6 @@ class VideoMasks:
         """Returns a frame's time in a player: the corrected one, or by its time stamp, or else by a default rate."""
         if self._corrected_times_s is not None and frame_index < len(self._corrected_times_s):
             return float(self._corrected_times_s[frame_index])
-        if pts_s is None:
+        if pts_s is None or not self._has_stamps:
             return frame_index / FPS
         return pts_s - (shard.clock or self.clock).start_s

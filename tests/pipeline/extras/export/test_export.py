@@ -34,6 +34,7 @@ from gwm.inputs.sources import find_images
 from gwm.io import storage
 from gwm.labels.mask_files import read_mask_file, read_truth
 from gwm_model import load_segmenter
+from gwm_model.postprocessing.components import separate_objects
 from tests.helpers.exports import Masks, exported
 
 LIMITS = DecodeLimits()
@@ -111,18 +112,18 @@ def test_pycocotools_reads_the_same_masks(masks: Masks, tmp_path: Path) -> None:
             image = images.pop(source if frame is None else f"{source}/{stem_of(source, frame)}.jpg")
             mask = decoded(row)
             found = truth.loadAnns(truth.getAnnIds(imgIds=image["id"]))
-            assert ((image["height"], image["width"]), len(found)) == (mask.shape, mask.any())
-            for annotation in found:
-                assert np.array_equal(truth.annToMask(annotation), mask)
-                assert annotation["area"] == mask.sum()
-                left, top, width, height = map(int, annotation["bbox"])
-                assert mask[top : top + height, left : left + width].sum() == mask.sum()
+            components = separate_objects(mask)
+            assert ((image["height"], image["width"]), len(found)) == (mask.shape, len(components))
+            for annotation, component in zip(found, components, strict=True):
+                assert np.array_equal(truth.annToMask(annotation), component)
+                assert annotation["area"] == component.sum()
+                assert annotation["bbox"] == [*cv2.boundingRect(component.view(np.uint8))]
     assert images == {}
 
 
-def written_masks(output: Path, table: pa.Table) -> str:
+def written_masks(output: Path, table: pa.Table, **values: Any) -> str:
     """Writes a table as a dataset of one shard, and returns its path."""
-    config = SegmentConfig(images="i", model="m", output=str(output))
+    config = SegmentConfig(images="i", model="m", output=str(output), **values)
     dataset = Dataset.open(config.output, kind="masks", values=result_values(config))
     dataset.write_shard("u", table)
     return config.output
@@ -142,7 +143,9 @@ def test_every_format_leaves_out_masks_of_a_low_quality_and_counts_them(
 ) -> None:
     """The masks are nine frames with qualities from 0.1 to 0.9."""
     rows = [replace(video_masks.rows["horse", n], quality=(n + 1) / 10) for n in range(9)]
-    masks = written_masks(tmp_path / "masks", mask_table(rows, source="horse", segments=False))
+    rows = [replace(row, object_ids=[1], objects_rle=[row.mask_rle]) for row in rows]
+    table = mask_table(rows, source="horse", segments=False, objects=True)
+    masks = written_masks(tmp_path / "masks", table, write_objects=True)
     tables = {"videos", "events", "tracks", "objects", "mot", "cvat_mot"}  # these count rows, and no images
     for name in MASK_FORMATS.keys() - tables:
         summary = exported(name, tmp_path / name, masks=masks, images=video_masks.images, min_quality=0.3)

@@ -88,11 +88,15 @@ def test_coco_has_an_annotation_for_each_object(tmp_path: Path) -> None:
         assert annotations[2]["bbox"] == list(FAR)
 
 
-def test_without_objects_coco_has_an_annotation_for_each_mask(tmp_path: Path) -> None:
-    masks = Masks(tmp_path, [row_of("a.jpg", drawn(NEAR, FAR)), row_of("b.jpg", drawn())])
-    (annotation,) = json.loads(masks.exported("coco", polygons=True).read_text())["annotations"]
-    assert (annotation["area"], len(annotation["segmentation"])) == (320, 2)
-    assert "attributes" not in annotation
+def test_without_objects_coco_has_an_annotation_for_each_component_and_no_tracks(tmp_path: Path) -> None:
+    rows = [row_of("a.jpg", drawn(NEAR, FAR)), row_of("b.jpg", drawn()), row_of("v.mp4", drawn(FAR), 0)]
+    annotations = json.loads(Masks(tmp_path, rows).exported("coco", polygons=True).read_text())["annotations"]
+    assert [(each["area"], len(each["segmentation"])) for each in annotations] == [
+        (200, 1),
+        (120, 1),
+        (120, 1),
+    ]
+    assert not any("attributes" in each for each in annotations)
 
 
 def test_youtube_vis_follows_each_object_through_its_video(tmp_path: Path) -> None:
@@ -118,7 +122,7 @@ def test_youtube_vis_follows_each_object_through_its_video(tmp_path: Path) -> No
 
 
 def test_youtube_vis_refuses_still_images(tmp_path: Path) -> None:
-    masks = Masks(tmp_path, [row_of("a.jpg", drawn(NEAR))])
+    masks = Masks(tmp_path, [row_of("a.jpg", {1: drawn(NEAR)})])
     with pytest.raises(GwmError, match=r"format=youtube_vis has videos only, and a\.jpg is a single image"):
         masks.exported("youtube_vis")
 

@@ -79,7 +79,7 @@ def test_points_lie_well_inside_and_apart_and_boxes_are_tight(tmp_path: Path) ->
     assert np.linalg.norm(others - first, axis=1).min() > 25
 
 
-def test_an_object_is_a_stills_component_a_frames_whole_mask_or_a_stored_object(tmp_path: Path) -> None:
+def test_an_object_is_a_component_or_a_stored_object(tmp_path: Path) -> None:
     small, large, speck = (5, 5, 9, 9), (30, 20, 30, 30), (70, 2, 1, 1)
     both, nothing = drawn(small, large, speck), np.zeros(SIZE, bool)
     rows = [row_of("a.jpg", both), row_of("v.mp4", both, 3), row_of("b.jpg", nothing)]
@@ -91,7 +91,8 @@ def test_an_object_is_a_stills_component_a_frames_whole_mask_or_a_stored_object(
     assert found == [
         ("a.jpg", None, 1, boxes[0]),
         ("a.jpg", None, 2, boxes[1]),
-        ("v.mp4", 3, 1, [5, 5, 59, 49]),
+        ("v.mp4", 3, 1, boxes[0]),
+        ("v.mp4", 3, 2, boxes[1]),
     ]
     numbered = {"object_ids": [4, 7], "objects_rle": [encode_mask(drawn(box)) for box in (small, large)]}
     rows = [row_of("v.mp4", both, 3, **numbered), row_of("v.mp4", nothing, 4, object_ids=[], objects_rle=[])]

@@ -114,7 +114,7 @@ def test_a_frame_counts_while_it_is_shown_but_not_through_a_break_in_the_recordi
 
 def test_a_failed_video_is_never_reported_as_empty(capsys):
     record("half.mp4", "." * 12)
-    assert segment() == DONE
+    assert segment("write_objects=true") == DONE
     shard = next(Path("masks/shards").iterdir())
     record("seen.mp4", "x" * 6)
     record("grown.mp4", "....")
@@ -126,7 +126,7 @@ def test_a_failed_video_is_never_reported_as_empty(capsys):
     for number in range(8):
         cv2.imwrite(f"videos/frames/{number:05d}.png", SCENERY)
     Path("videos/frames/00003.png").write_bytes(b"broken")
-    assert segment("frames=true") == PARTIAL
+    assert segment("write_objects=true", "frames=true") == PARTIAL
     shard.unlink()
     record("grown.mp4", "....xxxxxx")
     record("new.mp4", "....")

@@ -69,14 +69,19 @@ def test_a_true_rate_decides_selection_times_and_the_overlay_video(name):
 
 
 @pytest.mark.parametrize("options", [(), pytest.param(("decode.frame_rate=0.1",), marks=pytest.mark.variant)])
-def test_tables_have_the_seconds_of_a_stack_only_if_they_are_known(options, capsys):
+def test_tables_have_the_seconds_of_frames_only_if_they_are_known(options):
     frames = np.stack([SCENERY] * 16)
     for number, frame in enumerate(frames):
         frame[10:30, number : number + 20] = 255
     Path("stacks").mkdir()
     tifffile.imwrite("stacks/stated.tif", frames, imagej=True, metadata={"axes": "TYXS", "finterval": 10})
     tifffile.imwrite("stacks/unstated.tif", frames, imagej=True, metadata={"axes": "TYXS"})
-    assert segment(*options, images="stacks") == DONE
+    for folder in ("stacks/plain", "stacks/mot/img1", "stacks/mot/depth"):
+        Path(folder).mkdir(parents=True)
+        for number, frame in enumerate(frames):
+            cv2.imwrite(f"{folder}/{number:06d}.png", frame)
+    Path("stacks/mot/seqinfo.ini").write_text("[Sequence]\nname=mot\nimDir=img1\nframeRate=0.1\n")
+    assert segment(*options, "write_objects=true", "frames=true", images="stacks") == DONE
     span = "start", "end", "start_s", "end_s", "duration_s"
     times_by_table = {
         "videos": ("length", "length_s", "events_s"),
@@ -90,9 +95,31 @@ def test_tables_have_the_seconds_of_a_stack_only_if_they_are_known(options, caps
         last_rows = {row["video"]: row | {"video": "", "event_id": 0} for row in rows}
         stated = last_rows["stated.tif"]
         assert None not in [stated[name] for name in times]
-        assert last_rows["unstated.tif"] == stated | dict.fromkeys(() if options else times)
+        assert last_rows["mot/img1"] == stated
+        for name in ("unstated.tif", "plain", "mot/depth"):
+            assert last_rows[name] == stated | dict.fromkeys(() if options else times)
     assert (stated["duration_s"], stated["speed_px_per_s"]) == (160, 0.1)
-    assert "no time stamps" not in capsys.readouterr().err
+
+
+def test_a_raw_stream_has_seconds_only_if_it_states_its_rate():
+    Path("videos").mkdir()
+    record(Path("videos/a.h264"), "libx264", range(4), 10)
+    record(Path("videos/b.mjpeg"), "mjpeg", range(4), 10)
+    assert segment(images="videos") == DONE
+    assert main(["export", "masks", "videos.parquet"]) in (DONE, PARTIAL)
+    assert pq.read_table("videos.parquet")["length_s"].to_pylist() == [0.4, None]
+
+
+def test_the_report_gives_the_events_of_a_folder_in_frames():
+    (folder := Path("cam_20240528143000")).mkdir()
+    for number in range(16):
+        frame = SCENERY.copy()
+        frame[10:30, number : number + 20] = 255 * (number > 1)
+        cv2.imwrite(f"{folder}/{number:05d}.png", frame)
+    assert segment("report.num_samples=1", "frames=true", images=folder.name) == DONE
+    page = Path("masks/report.html").read_text("utf-8")
+    assert "frames 2 to 15" in page
+    assert not any(words in page for words in ("00:00.", "Together they last", "2024-05-28 14:30"))
 
 
 def test_masks_with_wrong_times_keep_their_frames_and_get_the_right_times(monkeypatch, capsys):

@@ -9,9 +9,9 @@ from PIL import UnidentifiedImageError
 
 from gwm.common.errors import UnitError, as_gwm_error
 from gwm.config import DecodeLimits
+from gwm.extras.export.objects import find_objects
 from gwm.formats.masks import MaskRow
 from gwm.formats.objects import ObjectList, ObjectRecord
-from gwm.formats.rle import decode_mask
 from gwm.inputs.sandbox import sandboxed
 from gwm.labels.truth.files import checked_runs
 from gwm.labels.truth.objects import ImageObjects, TrueObject, in_pixels, object_runs
@@ -28,7 +28,7 @@ from gwm_model.detector.metrics import (
     match_boxes,
 )
 from gwm_model.detector.objects import Box
-from gwm_model.postprocessing.components import separate_objects
+from gwm_model.postprocessing.components import MIN_AREA
 
 COUNTS = ("true_objects", "found_objects", "matched_objects")
 CROWD_COLOUR = (160, 160, 160)
@@ -97,14 +97,16 @@ class ObjectScores:
         return {name: round(mean, 4) for name, mean in self.means.items()}
 
 
-def compare(truth: ImageObjects, row: MaskRow, limits: DecodeLimits, *, with_masks: bool) -> ComparedImage:
+def compare(
+    truth: ImageObjects, row: MaskRow, limits: DecodeLimits, *, with_masks: bool, min_area: float = MIN_AREA
+) -> ComparedImage:
     """Returns an image's true and found objects as COCO annotations. Raises GwmError if the two do not fit together.
 
-    The found objects are those of `row`, or its mask's connected components if it has no separate objects.
+    The found objects are those of `row`, or without any its mask's connected components of `min_area` or more.
     """
     size = row.size_px
     with as_gwm_error((UnitError, ValueError, UnidentifiedImageError), f"{truth.path} cannot be scored"):
-        true, found = sandboxed(limits, _annotations, truth, row, size, with_masks)
+        true, found = sandboxed(limits, _annotations, truth, row, size, with_masks, min_area)
     return ComparedImage(
         url=truth.url or truth.path, size_px=size, true=true, found=found, has_confidences=row.has_confidences
     )
@@ -127,18 +129,14 @@ def _true_annotation(true: TrueObject) -> Annotation:
 
 
 def _annotations(
-    truth: ImageObjects, row: MaskRow, size: Size, with_masks: bool
+    truth: ImageObjects, row: MaskRow, size: Size, with_masks: bool, min_area: float
 ) -> tuple[list[Annotation], list[Annotation]]:
-    if row.separates_objects:
-        objects = row.objects
-    else:
-        objects = ObjectList.of_masks(separate_objects(decode_mask(row.mask_rle or b"", *size)))
     mask_score = 1.0 if row.quality is None else row.quality
     true, found = [], []
     for each in in_pixels(truth, size):
         mask = {"segmentation": object_runs(each, size)} if with_masks else {}
         true.append(_true_annotation(each) | mask)
-    for record in objects:
+    for record in find_objects(row, min_area):
         runs = checked_runs(record.rle, size)
         score = mask_score if record.confidence is None else record.confidence
         named = {"class": record.category.name} if record.category else {}

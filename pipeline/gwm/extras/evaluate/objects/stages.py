@@ -11,6 +11,8 @@ from gwm.engine.stage import Stage
 from gwm.extras.evaluate.objects.scores import ComparedImage, all_missed, compare
 from gwm.extras.evaluate.predictions import Place, Predictions, read_predictions, shard_rows
 from gwm.extras.evaluate.score_sequence import ScoreSequence
+from gwm.extras.export.objects import min_component_area
+from gwm.formats.dataset import Dataset
 from gwm.formats.masks import MaskRow, instance_columns, mask_columns
 from gwm.formats.model import open_predictor
 from gwm.formats.objects import columns_to_read, field_name
@@ -42,8 +44,10 @@ class ImagesToCompare:
 class CompareObjects(Stage[ImagesToCompare, tuple[int, list[ComparedImage]]]):
     """The base class of the stages of `gwm evaluate` that collect each image's true and found objects."""
 
-    def __init__(self, job: Job[EvaluateConfig]) -> None:
+    def __init__(self, job: Job[EvaluateConfig], output: Dataset | None = None) -> None:
+        """`output` is the dataset of masks that is scored, if there is one."""
         self._config, self._model = job.config, job.model
+        self._min_area = min_component_area(output)
 
     @classmethod
     def name(cls) -> str:
@@ -58,7 +62,15 @@ class CompareObjects(Stage[ImagesToCompare, tuple[int, list[ComparedImage]]]):
             if unit.masks and unit.masks[number] is None:
                 compared.append(all_missed(image))
             else:
-                compared.append(compare(image, next(rows), self._config.decode, with_masks=unit.with_masks))
+                compared.append(
+                    compare(
+                        image,
+                        next(rows),
+                        self._config.decode,
+                        with_masks=unit.with_masks,
+                        min_area=self._min_area,
+                    )
+                )
         yield unit.first, compared
 
     def _rows(self, unit: ImagesToCompare) -> Iterator[MaskRow]:
@@ -70,9 +82,9 @@ class CompareGivenObjects(CompareObjects):
     """The stage that reads the objects to score from mask shards, or the masks from PNGs."""
 
     def __init__(self, job: Job[EvaluateConfig], predictions: Predictions) -> None:
-        super().__init__(job)
-        self._url, self._kind = predictions.url, predictions.kind
         output = predictions.changes.output if predictions.changes else None
+        super().__init__(job, output)
+        self._url, self._kind = predictions.url, predictions.kind
         self._columns = ["quality", *columns_to_read(output)]
 
     def _rows(self, unit: ImagesToCompare) -> Iterator[MaskRow]:

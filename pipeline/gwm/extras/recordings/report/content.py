@@ -40,7 +40,8 @@ class Timeline:
     reason: str = ""
     """Why it is not to be trusted, if so."""
     camera: str = ""
-    length_s: float = 0.0
+    length_s: float | None = 0.0
+    """None if its frame rate is unknown."""
     ends: tuple[str, str] = ("", "")
     """The labels at the timeline's left and right end."""
     began: datetime | None = None

@@ -186,7 +186,7 @@ def _page_title(timelines: Sequence[Timeline]) -> str:
 
 
 def _summary_sentences(timelines: Sequence[Timeline]) -> str:
-    """Says how many videos have each status, and how long all of them last."""
+    """Says how many videos have each status, and how long all of them last, if that is known."""
     counts = Counter(timeline.status for timeline in timelines)
     labels = {"events": "with events"}
     videos = ", ".join(
@@ -194,8 +194,12 @@ def _summary_sentences(timelines: Sequence[Timeline]) -> str:
         for status in ("events", "empty", "doubtful", "failed", "unfinished")
         if counts[status]
     )
-    length_s = sum(timeline.length_s for timeline in timelines)
-    return f"Videos: {videos}. Together they last {duration(length_s)}."
+    lengths_s = [timeline.length_s for timeline in timelines]
+    if None in lengths_s:
+        return (
+            f"Videos: {videos}. Without a stated frame rate or decode.frame_rate, events are given in frames."
+        )
+    return f"Videos: {videos}. Together they last {duration(sum(filter(None, lengths_s)))}."
 
 
 def _num_events(timelines: Sequence[Timeline]) -> int:

@@ -19,7 +19,7 @@ from gwm.extras.recordings.report.event_files import (
     VideoSummary,
 )
 from gwm.extras.recordings.status import Statuses
-from gwm.extras.recordings.time_of_day import StartTime, start_times
+from gwm.extras.recordings.time_of_day import StartTime, has_seconds, start_times
 from gwm.extras.recordings.videos import shards_by_video
 from gwm.extras.render.video_writer import LONGEST_PAUSE_S
 from gwm.formats import ownership
@@ -154,8 +154,8 @@ class TimelineBuilder:
         return replace(
             timeline,
             camera=start.camera,
-            length_s=video.length_s,
-            ends=(_short_timecode(first_s), _short_timecode(last_s)),
+            length_s=video.length_s if has_seconds(video) else None,
+            ends=(_short_timecode(first_s), _short_timecode(last_s)) if has_seconds(video) else ("", ""),
             began=start.at(first_s),
             ended=start.at(last_s),
             moments=self._place_events(video, location, start, events),
@@ -194,7 +194,7 @@ class TimelineBuilder:
                     number=event.number,
                     left=time_s / span_s,
                     width=(event.end_s - event.start_s) / span_s,
-                    title=f"{_short_timecode(event.start_s)} to {_short_timecode(event.end_s)}",
+                    title=_title_of(event, video),
                     start_s=event.start_s,
                     began=start.at(event.start_s),
                     ended=start.at(event.end_s),
@@ -249,6 +249,13 @@ class TimelineBuilder:
             for moment in timeline.moments
         ]
         return replace(timeline, scene=relative_path(timeline.scene), moments=moments)
+
+
+def _title_of(event: Event, video: VideoSummary) -> str:
+    """Returns an event's span as times, or as frames if the video's times are unknown."""
+    if has_seconds(video):
+        return f"{_short_timecode(event.start_s)} to {_short_timecode(event.end_s)}"
+    return f"frames {event.first_frame} to {event.last_frame}"
 
 
 def _short_timecode(seconds: float) -> str:
