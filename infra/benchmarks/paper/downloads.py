@@ -34,7 +34,7 @@ import numpy as np
 
 from gwm.common.console import Progress, say
 from gwm.common.errors import DONE, FAILED, INTERRUPTED, PARTIAL, GwmError, UnitError
-from gwm.extras.evaluate.layouts import FBMS_TEST, LAYOUTS, SEGTRACK
+from gwm.extras.evaluate.layouts import FBMS_TEST, FBMS_TRAINING, LAYOUTS, SEGTRACK
 from gwm.inputs.kinds import IMAGE_SUFFIXES
 from gwm.io import storage
 from gwm.labels.mask_files import read_mask_file
@@ -42,11 +42,6 @@ from gwm.media.images import Mask, read_image
 from gwm.media.pictures import encode_png
 from gwm_model.images import Image
 
-FBMS_TRAINING = """
-bear01 bear02 cars2 cars3 cars6 cars7 cars8 cars9 cats02 cats04 cats05 cats07 ducks01 horses01 horses03
-horses06 lion02 marple1 marple10 marple11 marple13 marple3 marple5 marple8 meerkats01 people04 people05
-rabbits01 rabbits05
-"""
 LEVELS = {"marple7": 0.05, "marple2": 0.4}
 """Grey levels above which objects begin, for the sequences of FBMS59 that differ from the others."""
 WHITE = 0.99

@@ -1,10 +1,12 @@
 """Runs `gwm evaluate`, which scores masks, objects, tracks or a segmenter against ground truth with Ray Data."""
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from statistics import fmean
-from typing import Any
+from typing import Any, NamedTuple
 
+import numpy as np
 import pyarrow as pa
 
 from gwm.common.console import printable, say
@@ -14,6 +16,7 @@ from gwm.engine.marking import marks_output
 from gwm.engine.resolve import for_workers, resolve
 from gwm.engine.run import SharedOptions, open_run
 from gwm.engine.workload import Workload
+from gwm.extras.evaluate.asked_frames import AskedFrames, count_skipped
 from gwm.extras.evaluate.layouts import MOT, has_tracks, missing_sentence, read_layout
 from gwm.extras.evaluate.objects.evaluate import evaluate_objects
 from gwm.extras.evaluate.objects.truth import find_object_truth
@@ -22,6 +25,7 @@ from gwm.extras.evaluate.plan import (
     LAYOUT,
     ScoredFrames,
     check_inputs,
+    count_official,
     evaluation_job,
     image_files,
     plan_scores,
@@ -40,6 +44,7 @@ from gwm.extras.evaluate.table import (
 )
 from gwm.formats import ownership
 from gwm.formats.dataset import kind_of
+from gwm.formats.names import video_folder
 from gwm.io import storage
 from gwm.report.page import NAME
 from gwm.tracking.mlflow_logger import link_scored
@@ -63,6 +68,8 @@ def evaluate(config: EvaluateConfig) -> dict[str, Any]:
     truth = read_layout(config.dataset, config.data)
     predictions = None if config.masks is None else find_predictions(config.masks, config.decode)
     annotated = plan_scores(config, truth, predictions)
+    num_asked = sum(sum(frames.in_official) for frames in annotated)
+    num_skipped = count_skipped(count_official(truth) - num_asked, num_asked, config.masks)
     job = evaluation_job(config, image_files(annotated), (frames.sequence for frames in annotated))
     planned = new_frames(annotated, example_images(job.config), config.data, predictions)
     titles = [title for frames in planned for title in frames.titles]
@@ -70,6 +77,7 @@ def evaluate(config: EvaluateConfig) -> dict[str, Any]:
     if predictions is not None:
         places = [place for frames in planned for place in frames.masks]
         counts["missing_masks"] = predictions.count_missing(places, titles)
+        counts["skipped_frames"] = num_skipped
     if truth.missing:
         say(f"gwm: {missing_sentence(truth, config.data)}")
 
@@ -111,7 +119,15 @@ def evaluate_tracks(config: EvaluateConfig) -> dict[str, Any]:
     The tracks come from an output of `gwm segment` or from MOTChallenge files. A sequence without any scores 0.
     """
     # These need scipy, which is slow to import.
-    from gwm.extras.evaluate.mot_files import counted, find_mot_files, paired, parse_mot, read_mot
+    from gwm.extras.evaluate.mot_files import (
+        FRAME,
+        counted,
+        find_mot_files,
+        joined_clips,
+        paired,
+        parse_mot,
+        read_mot,
+    )
     from gwm.extras.evaluate.track_metrics import SCORES, track_scores
 
     if config.masks is None:
@@ -119,12 +135,12 @@ def evaluate_tracks(config: EvaluateConfig) -> dict[str, Any]:
             f"{config.data} contains tracks, which a model cannot be scored against: score an output of gwm "
             "segment with write_objects=true."
         )
-    truth, files, lines = find_mot_files(config.data), {}, {}
+    truth, files, tracks = find_mot_files(config.data), {}, {}
     if kind_of(config.masks) is None:
         files = find_mot_files(config.masks)
     else:
-        lines = _current_tracks(config)
-    names = [*files, *lines]
+        tracks = _current_tracks(config)
+    names = [*files, *tracks]
     is_one_pair = len(names) == 1 and not storage.is_folder(config.data)
     if not (pairs := dict.fromkeys(truth, names[0]) if is_one_pair else paired(truth, names)):
         raise GwmError(
@@ -138,6 +154,7 @@ def evaluate_tracks(config: EvaluateConfig) -> dict[str, Any]:
         )
     job = resolve("evaluate", config, None, layout=LAYOUT, has_network=False)
     workload, rows = Workload.of_images(0), list[dict[str, Any]]()
+    num_skipped = 0
     with (
         open_run(job, SharedOptions.of(config), workload) as run,
         run.start(job, workload, unit="videos", total=len(truth)) as running,
@@ -145,31 +162,63 @@ def evaluate_tracks(config: EvaluateConfig) -> dict[str, Any]:
         link_scored(run.logger, job)
         for name, url in truth.items():
             true, other = read_mot(url), pairs.get(name, "")
-            if other in files:
-                found = read_mot(files[other])
+            if other in tracks:
+                found = joined_clips(
+                    parse_mot(b"".join(lines).decode(), other) for lines in tracks[other].clips
+                )
+                skipped = [
+                    frame for frame in np.unique(true[:, FRAME]) if tracks[other].skips(int(frame) - 1)
+                ]
             else:
-                found = parse_mot(b"".join(lines.get(other, ())).decode(), other)
-            rows.append({"sequence": name, **track_scores(*counted(true, found))})
+                found = read_mot(files[other]) if other in files else parse_mot("", name)
+                skipped = []
+            num_skipped += len(skipped)
+            asked = true[~np.isin(true[:, FRAME], skipped)]
+            if len(asked) or not skipped:
+                rows.append({"sequence": name, **track_scores(*counted(asked, found))})
             running.progress.advance()
+        count_skipped(num_skipped, len(rows), config.masks)
         ownership.delete_file(job.output.url, NAME)  # an earlier evaluation's report
         means: dict[str, Any] = {name: fmean(row[name] for row in rows) for name in SCORES}
         write_scores(running, pa.Table.from_pylist(rows), means)
         sequences = {row["sequence"]: row["hota"] for row in rows}
         return running.write_summary(
-            {"done": len(rows)}, dataset=MOT, **means, sequences=sequences, missing_sequences=missing
+            {"done": len(rows)},
+            dataset=MOT,
+            **means,
+            sequences=sequences,
+            missing_sequences=missing,
+            skipped_frames=num_skipped,
         )
 
 
-def _current_tracks(config: EvaluateConfig) -> dict[str, Iterator[bytes]]:
-    """Returns the tracks in an output of `gwm segment` as MOTChallenge lines, by video.
+class _Tracks(NamedTuple):
+    """The tracks of one video in an output of `gwm segment`."""
+
+    clips: list[Iterator[bytes]]
+    """The lines in MOTChallenge's format of each of its clips, or of the whole video."""
+    skips: Callable[[int], bool]
+    """Whether the job skipped a frame on purpose. Unlike in MOTChallenge, frames count from 0."""
+
+
+def _current_tracks(config: EvaluateConfig) -> dict[str, _Tracks]:
+    """Returns the tracks in an output of `gwm segment`, by sequence.
 
     Raises GwmError if a video has been replaced since it was segmented.
     """
-    from gwm.extras.export.mot import mot_sequences
+    from gwm.extras.export.mot import FRAMES_FOLDER, mot_lines, mot_sequences
     from gwm.extras.export.shards import CheckedExport
 
     changes = changes_of(str(config.masks), config.decode)
     if sentence := changes.sentence("replaced", "so the tracks are out of date"):
         raise GwmError(sentence)
     export = ExportConfig(format=MOT, masks=config.masks, output=config.output, decode=config.decode)
-    return dict(mot_sequences(CheckedExport.of(export, changes, ("moved",)), Counter()))
+    export = CheckedExport.of(export, changes, ("moved", "repeated"))
+    asked = AskedFrames(changes, config.decode)
+    tracks: dict[str, _Tracks] = {}
+    for name, masks in mot_sequences(export, Counter()):
+        video = asked.video_of(masks.name)
+        sequence = name if video == masks.name else video_folder(video).removesuffix(f"/{FRAMES_FOLDER}")
+        tracks.setdefault(sequence, _Tracks([], partial(asked.skips, asked.inputs_in(video))))
+        tracks[sequence].clips.append(mot_lines(masks, export, Counter()))
+    return tracks

@@ -12,11 +12,12 @@ takes its frames from the flow files: it never sees a last frame, and skips DAVI
 """
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import PurePosixPath
 
+from gwm.common.console import counted, say
 from gwm.common.errors import GwmError
 from gwm.inputs.kinds import IMAGE_SUFFIXES, SIDE_FILES
 from gwm.inputs.legacy_names import escaped
@@ -32,6 +33,17 @@ blackswan bmx-trees breakdance camel car-roundabout car-shadow cows dance-twirl 
 drift-straight goat horsejump-high kite-surf libby motocross-jump paragliding-launch parkour
 scooter-black soapbox
 """
+DAVIS_TRAINING = """
+bear bmx-bumps boat breakdance-flare bus car-turn dance-jump dog-agility drift-turn elephant flamingo hike
+hockey horsejump-low kite-walk lucia mallard-fly mallard-water motocross-bumps motorbike paragliding rhino
+rollerblade scooter-gray soccerball stroller surf swing tennis train
+"""
+DAVIS_2017 = """
+bike-packing boxing-fisheye cat-girl classic-car color-run crossing dancing disc-jockey dog-gooses dogs-jump
+dogs-scale drone gold-fish india judo kid-football koala lab-coat lady-running lindy-hop loading longboard
+mbike-trick miami-surf night-race pigs planes-water rallye schoolgirls scooter-board sheep shooting
+skate-park snowboard stunt tractor-sand tuk-tuk upside-down varanus-cage walking
+"""
 SEGTRACK = """
 bird_of_paradise birdfall bmx cheetah drift frog girl hummingbird monkey monkeydog parachute penguin
 soldier worm
@@ -40,6 +52,11 @@ FBMS_TEST = """
 camel01 cars1 cars10 cars4 cars5 cats01 cats03 cats06 dogs01 dogs02 farm01 giraffes01 goats01
 horses02 horses04 horses05 lion01 marple12 marple2 marple4 marple6 marple7 marple9 people03 people1
 people2 rabbits02 rabbits03 rabbits04 tennis
+"""
+FBMS_TRAINING = """
+bear01 bear02 cars2 cars3 cars6 cars7 cars8 cars9 cats02 cats04 cats05 cats07 ducks01 horses01 horses03
+horses06 lion02 marple1 marple10 marple11 marple13 marple3 marple5 marple8 meerkats01 people04 people05
+rabbits01 rabbits05
 """
 
 
@@ -51,6 +68,10 @@ class Layout:
     annotations: str
     official: tuple[str, ...] = ()
     """The sequences over which published results are averaged."""
+    training: tuple[str, ...] = ()
+    """The data set's other sequences."""
+    extension: tuple[str, ...] = ()
+    """The sequences that a later edition adds, whose download also has all official ones."""
     dense: bool = True
     """Whether every frame must be annotated."""
     mean_over_sequences: bool = False
@@ -58,17 +79,29 @@ class Layout:
     is_video: bool = True
     """Whether each folder is a video. If not, the data set has single images, without folders."""
 
+    def is_published(self, names: Set[str]) -> bool:
+        """Whether these sequences are the published data set's, and not a user's, of which one may be called `cows`."""
+        official = {*self.official}
+        extension = self.extension if official <= names else ()
+        return not official.isdisjoint(names) and names <= {*official, *self.training, *extension}
+
 
 LAYOUTS: Mapping[str, Layout] = {
     "davis2016": Layout(
         frames="JPEGImages/480p",
         annotations="Annotations/480p",
         official=tuple(DAVIS_VAL.split()),
+        training=tuple(DAVIS_TRAINING.split()),
+        extension=tuple(DAVIS_2017.split()),
         mean_over_sequences=True,
     ),
     "segtrackv2": Layout(frames="JPEGImages", annotations="Annotations", official=tuple(SEGTRACK.split())),
     "fbms59": Layout(
-        frames="JPEGImages", annotations="Annotations", official=tuple(FBMS_TEST.split()), dense=False
+        frames="JPEGImages",
+        annotations="Annotations",
+        official=tuple(FBMS_TEST.split()),
+        training=tuple(FBMS_TRAINING.split()),
+        dense=False,
     ),
     "images": Layout(frames="images", annotations="masks", is_video=False),
 }
@@ -96,11 +129,11 @@ class GroundTruth:
     layout: Layout
     sequences: tuple[AnnotatedSequence, ...]
     missing: tuple[str, ...]
-    """The official sequences that were not found. It is empty if the data has no official sequence at all."""
+    """The official sequences that were not found. It is empty for a user's own sequences."""
 
 
 def read_layout(dataset: str, data: str) -> GroundTruth:
-    """Returns the annotated sequences under `data`, or only the official ones if there are any.
+    """Returns the annotated sequences under `data`, or of a published data set only the official ones.
 
     With `dataset="auto"`, the data set is detected. Raises GwmError for an unknown data set, an empty or missing
     folder, a frame without ground truth, or ground truth without a frame.
@@ -115,8 +148,14 @@ def read_layout(dataset: str, data: str) -> GroundTruth:
     layout = LAYOUTS[dataset]
     frames = storage.join(data, layout.frames)
     truth, images = _by_folder(storage.join(data, layout.annotations)), _by_folder(frames)
-    official = truth.keys() & set(layout.official)
-    folders = sorted(official or truth) if layout.is_video else [""]
+    names = truth.keys() - {""}  # a stray image may lie beside the sequences
+    official = names & {*layout.official} if layout.is_published(names) else set()
+    if official and (others := names - official):
+        say(
+            f"gwm: only the official sequences of {dataset} are scored, which leaves out "
+            f"{counted(len(others), 'other')}, such as {min(others)}."
+        )
+    folders = sorted(official or names or truth) if layout.is_video else [""]
     return GroundTruth(
         dataset=dataset,
         layout=layout,

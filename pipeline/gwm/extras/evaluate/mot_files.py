@@ -3,7 +3,7 @@
 import posixpath
 from array import array
 from collections import Counter, defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 import numpy as np
 from scipy.optimize import linear_sum_assignment
@@ -144,6 +144,16 @@ def parse_mot(text: str, name: str) -> np.ndarray:
     rows = np.frombuffer(numbers).reshape(-1, 8)
     _check_frames(rows, line_numbers, printable(name))
     return rows
+
+
+def joined_clips(clips: Iterable[np.ndarray]) -> np.ndarray:
+    """Joins the parsed tracks of one video's clips. Each clip gets IDs of its own, and a frame counts only once."""
+    joined, *others = clips
+    for rows in others:
+        new = rows[~np.isin(rows[:, FRAME], joined[:, FRAME])]
+        new[:, TRACK] += joined[:, TRACK].max(initial=0)
+        joined = np.concatenate([joined, new])
+    return joined
 
 
 def _check_frames(rows: np.ndarray, line_numbers: Sequence[int], name: str) -> None:

@@ -93,7 +93,7 @@ def _copies(unit: FramesToScore, segmented_videos: Mapping[str, Source]) -> Iter
         elif images.kind == "video":
             copies.append(Picture(Source(url=images.urls[0], name=unit.sequence, kind="video"), position))
         place = unit.masks[number] if unit.masks else None
-        video = segmented_videos.get(place.source) if place else None
+        video = segmented_videos.get(place.video) if place else None
         if video and video.kind == "video" and unit.is_video:
             copies.append(Picture(video, position))
         yield copies

@@ -152,20 +152,22 @@ def plan_scores(
 ) -> list[FramesToScore]:
     """Returns the units of scoring work: one for each video, or one for every 64 single images.
 
-    Raises GwmError if a frame is missing.
+    The frames that the job of the masks skipped on purpose are left out. Raises GwmError if a frame is missing.
     """
     find = _frame_finder(config, truth)
     planned: list[FramesToScore] = []
     for sequence in truth.sequences:
         official = {*official_positions(truth.dataset, sequence)}
         paper = {*paper_positions(truth.dataset, sequence)}
+        places: dict[int, Place | None] = {}
         if predictions is None:
             images, positions = find(sequence), sorted(official | paper)
             if len(images) != len(sequence.frame_names):
                 counts = f"{len(images)} frames to segment, but {len(sequence.frame_names)} in {config.data}"
                 raise GwmError(f"{sequence.name} has {counts}.")
         else:
-            images, positions = _layout_frames(sequence), sorted(official)
+            places = _places(predictions, sequence, sorted(official))
+            images, positions = _layout_frames(sequence), [*places]
         frames = FramesToScore(
             sequence=sequence.name,
             is_video=sequence.is_video,
@@ -175,25 +177,31 @@ def plan_scores(
             in_official=[position in official for position in positions],
             in_paper=[position in paper for position in positions],
             images=images,
-            masks=_places(predictions, sequence, positions) if predictions else (),
+            masks=[*places.values()] if predictions else (),
         )
         size = max(1, len(positions)) if sequence.is_video else IMAGES_AT_ONCE
         planned += [frames.part(first, first + size) for first in range(0, len(positions), size)]
-    if not any(any(frames.in_official) for frames in planned):
+    if not count_official(truth):
         raise GwmError(
             f"{config.data} has no frame to score: the layout of DAVIS leaves out the first and the last of each video."
         )
     return planned
 
 
+def count_official(truth: GroundTruth) -> int:
+    """Returns the number of frames that the data set's official protocol scores."""
+    return sum(len(official_positions(truth.dataset, sequence)) for sequence in truth.sequences)
+
+
 def _places(
     predictions: Predictions, sequence: AnnotatedSequence, positions: Sequence[int]
-) -> list[Place | None]:
+) -> dict[int, Place | None]:
+    """Returns the location of each frame's mask by its position, without the frames that were skipped on purpose."""
     if sequence.is_video:
-        return [predictions.find(sequence, position) for position in positions]
-    return predictions.find_images(
-        [(sequence.frame_urls[at], sequence.frame_urls[at]) for at in positions]
-    ).places
+        return predictions.find_frames(sequence, positions)
+    paired = predictions.find_images([(sequence.frame_urls[at], sequence.frame_urls[at]) for at in positions])
+    found = zip(positions, paired.places, paired.pictures, strict=True)
+    return {position: place for position, place, picture in found if not predictions.skips(picture)}
 
 
 def image_files(planned: Sequence[FramesToScore]) -> Iterator[Source]:

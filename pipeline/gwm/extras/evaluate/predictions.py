@@ -2,15 +2,15 @@
 
 The PNG of a video's frame is SEQUENCE/FRAME.png, below any folder, and that of a single image is NAME.png. `mask_files`
 explains the pixel values. A row of a mask shard belongs to the sequence with its source's base name, without a video's
-suffix. Members of a zip are read in memory; their names never become paths.
+suffix, and a clip's row to that of its video. Members of a zip are read in memory; their names never become paths.
 """
 
 import math
 import zipfile
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import PurePosixPath
 from typing import Any, Literal, NamedTuple
 
@@ -18,6 +18,7 @@ from gwm.common.console import printable, say
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
 from gwm.common.limits import MAX_ZIPPED_MASK_BYTES, size_in_words
 from gwm.config import DecodeLimits
+from gwm.extras.evaluate.asked_frames import AskedFrames
 from gwm.extras.evaluate.layouts import AnnotatedSequence, frame_name
 from gwm.extras.export.changes import InputChanges, find_changes
 from gwm.formats.dataset import Dataset
@@ -53,10 +54,17 @@ class Place:
     """The index of the mask's row in the shard."""
     source: str = ""
     """The name of the input that the shard's row was made from."""
+    video: str = ""
+    """The name of the frame's video. It differs from `source` for a clip, and is empty for a still image."""
     quality: float | None = None
     """The quality in the shard's row, or NaN if the row has none. It is None for a PNG."""
     has_failed: bool = False
     """Whether the shard's row has an error instead of a mask."""
+
+    @property
+    def is_of_clip(self) -> bool:
+        """Whether the mask was made from a clip in a list, and not from a whole video or a still image."""
+        return self.video not in ("", self.source)
 
 
 class Paired(NamedTuple):
@@ -79,17 +87,43 @@ class Predictions:
     limits: DecodeLimits = field(default_factory=DecodeLimits, repr=False)
     changes: InputChanges | None = field(default=None, repr=False)
     """How the inputs of the mask shards have changed since they were segmented. It is None for PNGs."""
+    asked: AskedFrames | None = field(default=None, repr=False)
+    """The frames that the job was asked for. It is None for PNGs."""
 
     def videos(self) -> dict[str, Source]:
-        """Returns the videos and folders of frames that were segmented and are still there, by name."""
-        return {each.name: each for each in self.changes.videos} if self.changes else {}
+        """Returns the videos and folders of frames that were segmented, whole or in clips, and are still there."""
+        if not (self.changes and self.asked):
+            return {}
+        by_name = {self.asked.video_of(each.name): each for each in self.changes.videos}
+        return {name: replace(each, name=name, span_s=None) for name, each in by_name.items()}
 
     def find(self, sequence: AnnotatedSequence, position: int) -> Place | None:
         """Returns the location of a frame's mask, or None if it has none. Raises GwmError if it has two."""
-        name = sequence.frame_names[position]
         if not sequence.is_video:
             return self.find_images([(sequence.frame_urls[position], "")]).places[0]
-        found = self.places.get((sequence.name, position)) or self.places.get((sequence.name, name), [])
+        return self._find_frame(sequence, position, position)
+
+    def find_frames(self, sequence: AnnotatedSequence, positions: Sequence[int]) -> dict[int, Place | None]:
+        """Does what `find` does for frames of a video, by position, but leaves out those skipped on purpose."""
+        if self.asked is None:
+            return {position: self.find(sequence, position) for position in positions}
+        inputs = self.asked.inputs_of(sequence.name)
+        selected = self.asked.numbers(inputs)
+        numbers = selected if _has_only(sequence, selected) else range(len(sequence.frame_names))
+        places = {position: self._find_frame(sequence, position, numbers[position]) for position in positions}
+        return {
+            at: place for at, place in places.items() if place or not self.asked.skips(inputs, numbers[at])
+        }
+
+    def skips(self, picture: Picture | None) -> bool:
+        """Whether a picture is a frame that the job skipped on purpose."""
+        if self.asked is None or picture is None or picture.frame_index is None:
+            return False
+        return self.asked.skips(self.asked.inputs_in(picture.source.name), picture.frame_index)
+
+    def _find_frame(self, sequence: AnnotatedSequence, position: int, frame_index: int) -> Place | None:
+        name = sequence.frame_names[position]
+        found = self.places.get((sequence.name, frame_index)) or self.places.get((sequence.name, name), [])
         return self._only(found, f"{sequence.name}/{name}")
 
     def find_images(self, labels: Sequence[Label], root: str = "") -> Paired:
@@ -99,7 +133,7 @@ class Predictions:
         for (_, frame), places in self.places.items():
             for place in places:
                 index = frame if isinstance(frame, int) else None
-                video = None if index is None else videos.get(place.source)
+                video = None if index is None else videos.get(place.video)
                 source = video or self._source(place, index)
                 by_picture[Picture(source, index)][place] = None
         changed = self.changes.by_unit.values() if self.changes else ()
@@ -142,7 +176,7 @@ class Predictions:
             return Source(url=storage.join(self.url, name), name=name, kind="image")
         root = self.changes and (self.changes.output.root or self.changes.spec)
         has_signature = is_signed(f"https://{place.source}")  # only in the names of a closed output
-        name = name_today(place.source) if has_signature else place.source
+        name = name_today(place.source) if has_signature else place.video or place.source
         url = input_url(root if root and not is_web(root) else self.url, name)
         if frame_index is None:
             return Source(url=url, name=name, kind="image")
@@ -157,27 +191,38 @@ class Predictions:
                 if "replaced" in changed.values():
                     raise GwmError(changes.sentence("replaced", f"so the mask of {frame} is out of date"))
                 found = [*changed]  # the ground truth has its own images
-        if len(found) > 1:
+        are_overlapping_clips = all(place.is_of_clip and place.video == found[0].video for place in found)
+        if len(found) > 1 and not are_overlapping_clips:
             several = " and ".join(place.source or place.file for place in found[:2])
             raise GwmError(f"masks={self.url} holds two masks of {frame}: {several}.")
         return None if found[0].has_failed else found[0]
 
 
+def _has_only(sequence: AnnotatedSequence, selected: Sequence[int]) -> bool:
+    """Whether a sequence consists of just the selected frames of its video, as an export to `davis` does."""
+    numbers = [int(name) for name in sequence.frame_names if name.isdecimal()]
+    is_from_start = any(numbers == [*range(first, first + len(selected))] for first in (0, 1))
+    return len(sequence.frame_names) == len(selected) and not is_from_start
+
+
 def find_predictions(url: str, limits: DecodeLimits) -> Predictions:
     """Indexes the masks at a URL, which is a zip, a mask dataset (it has a dataset.json), or a folder of PNGs."""
     kind: Kind
-    changes = None
+    changes = asked = None
     if url.lower().endswith(".zip"):
         with _open_zip(url) as archive:
             kind, places = "zip", _png_places(archive.namelist())
     elif storage.exists(storage.join(url, "dataset.json")):
-        kind, places = "shards", _shard_places(url, limits)
         changes = changes_of(url, limits)
+        asked = AskedFrames(changes, limits)
+        kind, places = "shards", _shard_places(url, limits, asked.video_of)
     else:
         kind, places = "folder", _png_places(storage.list_files(url))
     if not places:
         raise GwmError(f"masks={url} holds no masks: PNGs SEQUENCE/FRAME.png, or what gwm segment writes.")
-    return Predictions(url=storage.absolute(url), kind=kind, places=places, limits=limits, changes=changes)
+    return Predictions(
+        url=storage.absolute(url), kind=kind, places=places, limits=limits, changes=changes, asked=asked
+    )
 
 
 def changes_of(masks: str, limits: DecodeLimits) -> InputChanges:
@@ -256,7 +301,9 @@ def _read_member(url: str, archive: zipfile.ZipFile, name: str) -> bytes:
         return archive.read(info)
 
 
-def _shard_places(url: str, limits: DecodeLimits) -> dict[tuple[str, int | str], list[Place]]:
+def _shard_places(
+    url: str, limits: DecodeLimits, video_of: Callable[[str], str]
+) -> dict[tuple[str, int | str], list[Place]]:
     """Returns the locations of a dataset's masks by sequence and frame index, or for images by folder and name."""
     places: dict[tuple[str, int | str], list[Place]] = {}
     for shard in Dataset.read(url, kind="masks").shards():
@@ -264,10 +311,13 @@ def _shard_places(url: str, limits: DecodeLimits) -> dict[tuple[str, int | str],
         columns = read_columns(shard, names, limits, optional=["quality"])
         for row, (source, frame_index, quality, error) in enumerate(zip(*columns.values(), strict=True)):
             known = math.nan if quality is None else quality
-            place = Place(file=shard, row=row, source=source, quality=known, has_failed=error is not None)
+            video = "" if frame_index is None else video_of(source)
+            place = Place(
+                file=shard, row=row, source=source, video=video, quality=known, has_failed=error is not None
+            )
             path = PurePosixPath(source)
             key = (
-                (path.parent.name, path.stem) if frame_index is None else (sequence_name(source), frame_index)
+                (path.parent.name, path.stem) if frame_index is None else (sequence_name(video), frame_index)
             )
             places.setdefault(key, []).append(place)
     return places

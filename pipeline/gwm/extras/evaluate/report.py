@@ -79,8 +79,12 @@ def evaluation_report(
 
 
 def left_out_and_missing(summary: Mapping[str, Any]) -> dict[str, str]:
-    """Returns a report's facts on the examples that were not scored and the images without a mask, if there are any."""
-    labels = {"examples_left_out": "examples left out", "missing_masks": "images without a mask"}
+    """Returns a report's facts on the images that were not scored and those without a mask, if there are any."""
+    labels = {
+        "examples_left_out": "examples left out",
+        "skipped_frames": "frames skipped on purpose",
+        "missing_masks": "images without a mask",
+    }
     return {label: f"{summary[name]:,}" for name, label in labels.items() if summary.get(name)}
 
 

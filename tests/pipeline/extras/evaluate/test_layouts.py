@@ -61,6 +61,32 @@ def test_only_official_sequences_count_and_the_missing_ones_are_known(tmp_path):
 
 
 @pytest.mark.parametrize(
+    ("dataset", "names"),
+    [
+        ("davis2016", ["cows", "pigs", "sheep"]),
+        ("davis2016", ["bear", "cat", "dog"]),
+        ("davis2016", sorted([*LAYOUTS["davis2016"].official, "mine"])),
+        ("segtrackv2", ["frog", "toad"]),
+        ("fbms59", ["golf", "tennis"]),
+    ],
+)
+def test_a_users_sequences_all_count_even_if_one_has_an_official_name(tmp_path, dataset, names):
+    write_layout(tmp_path, dataset, dict.fromkeys(names, "012"))
+    truth = read_layout("auto", str(tmp_path))
+    assert ([sequence.name for sequence in truth.sequences], truth.missing) == (names, ())
+
+
+@pytest.mark.parametrize(("dataset", "size"), [("davis2016", 90), ("fbms59", 59)])
+def test_of_a_whole_download_only_the_official_sequences_count(tmp_path, capsys, dataset, size):
+    layout = LAYOUTS[dataset]
+    names = {*layout.official, *layout.training, *layout.extension}
+    assert len(names) == size
+    write_layout(tmp_path, dataset, dict.fromkeys(names, "0"))
+    assert {sequence.name for sequence in read_layout("auto", str(tmp_path)).sequences} == {*layout.official}
+    assert f"leaves out {size - len(layout.official)} others, such as bear" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
     ("dataset", "video"), [("davis2016", "v"), ("segtrackv2", "worm"), ("fbms59", "tennis"), ("images", "")]
 )
 def test_the_data_set_is_found_by_its_folders(tmp_path, dataset, video):

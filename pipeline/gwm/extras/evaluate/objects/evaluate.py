@@ -15,6 +15,7 @@ from gwm.engine.job import Job
 from gwm.engine.resolve import for_workers
 from gwm.engine.run import SharedOptions, open_run
 from gwm.engine.workload import Workload
+from gwm.extras.evaluate.asked_frames import count_skipped
 from gwm.extras.evaluate.objects.classes import PairedClasses, class_scores, confusion
 from gwm.extras.evaluate.objects.scores import COUNTS, ComparedImage, object_scores
 from gwm.extras.evaluate.objects.stages import CompareGivenObjects, CompareModelObjects, ImagesToCompare
@@ -48,11 +49,13 @@ def evaluate_objects(config: EvaluateConfig, truth: ObjectTruth) -> dict[str, An
         option = "flow=" if config.flow else f"protocol={config.protocol}"
         raise GwmError(f"{option} is for true masks, and {config.data} has separate objects: leave it out.")
     predictions = None if config.masks is None else find_predictions(config.masks, config.decode)
+    num_labelled = len(truth.images)
     if predictions is None:
         truth = with_images(truth, config)
         paired = Paired([], [], "")
     else:
         truth, paired = _paired(truth, predictions)
+    num_skipped = count_skipped(num_labelled - len(truth.images), truth.counts.total(), config.masks)
     job = evaluation_job(config, (image_at(each.url) for each in truth.images))
     truth, are_new = new_objects(truth, example_images(job.config), config.data, paired.pictures)
     places = [*compress(paired.places, are_new)]
@@ -60,6 +63,7 @@ def evaluate_objects(config: EvaluateConfig, truth: ObjectTruth) -> dict[str, An
     counts = {"examples_left_out": are_new.count(False)}
     if predictions is not None:
         counts["missing_masks"] = predictions.count_missing(places, [each.path for each in truth.images])
+        counts["skipped_frames"] = num_skipped
     left = {unit.first: unit for unit in _planned(truth, places)}
     classes = PairedClasses.of(_classes_of_model(job, predictions), truth, config.classes)
     say(f"gwm: scoring {truth.in_words(with_classes=classes.model_has_classes)}")
@@ -109,7 +113,8 @@ def _classes_of_model(job: Job[EvaluateConfig], predictions: Predictions | None)
 def _paired(truth: ObjectTruth, predictions: Predictions) -> tuple[ObjectTruth, Paired]:
     """Pairs each labelled image with its mask, and returns the updated ground truth and the pairs.
 
-    Labels that come without an image file get the still image that their mask was made from.
+    Labels that come without an image file get the still image that their mask was made from. Frames that the job
+    skipped on purpose are left out.
     """
     paired = predictions.find_images([(each.path, each.url) for each in truth.images], truth.root)
     images = []
@@ -118,7 +123,9 @@ def _paired(truth: ObjectTruth, predictions: Predictions) -> tuple[ObjectTruth, 
             images.append(image._replace(url=picture.source.url))
         else:
             images.append(image)
-    return replace(truth, images=images), paired
+    are_asked = [not predictions.skips(picture) for picture in paired.pictures]
+    places, pictures = [*compress(paired.places, are_asked)], [*compress(paired.pictures, are_asked)]
+    return replace(truth, images=[*compress(images, are_asked)]), Paired(places, pictures, paired.doubt)
 
 
 def _planned(truth: ObjectTruth, places: Sequence[Place | None]) -> list[ImagesToCompare]:
