@@ -1,74 +1,74 @@
 """Removes near duplicates and searches by object with scikit-learn, after `gwm segment write_embeddings=true`.
 
-python similar_images.py deduplicate MASKS FOLDER KEPT.parquet    # FOLDER has the image and video files
+python similar_images.py deduplicate MASKS INPUTS KEPT.parquet    # INPUTS are those of gwm segment
 python similar_images.py search MASKS QUERIES                     # QUERIES is another output, or the same
 """
 
 import sys
-from collections.abc import Iterator
-from functools import lru_cache
 from typing import Any
 
 import cv2
 import numpy as np
 import pyarrow.parquet as pq
 from sklearn.neighbors import NearestNeighbors
-from sklearn.preprocessing import normalize
+
+import gwm
 
 MIN_SIMILARITY = 0.85  # the cosine of two image embeddings from which one image may be a copy of the other
+MAX_DIFFERENCE = 8  # the thumbnails of equal pictures differ by no more levels, even after compression
 MIN_MATCHES = 15  # so many matching keypoints tell a copy from another photograph of the same subject
+SIFT = cv2.SIFT.create(300, 3, contrastThreshold=0.01, edgeThreshold=10, sigma=1.6, descriptorType=cv2.CV_8U)
 Place = tuple[str, int | None]  # a file's name, and in a video the frame's number
 
 
 def read_rows(masks: str, column: str) -> tuple[Any, list[Place], Any]:
-    """Returns the rows that have this embedding, the widest images first, with their places and unit vectors."""
+    """Returns the rows that have this embedding, the widest images first, with their places and vectors."""
     rows = pq.read_table(f"{masks}/shards").sort_by([("width_px", "descending"), ("source", "ascending")])
-    rows = rows.filter(rows[column].is_valid())
+    if not (rows := rows.filter(rows[column].is_valid())):
+        sys.exit(f"No image of {masks} has a {column}: empty masks and failed images have none.")
     places = list(zip(rows["source"].to_pylist(), rows["frame_index"].to_pylist(), strict=True))
-    return rows, places, normalize(np.stack(rows[column].to_numpy()).astype(np.float32))
+    return rows, places, np.stack(rows[column].to_numpy()).astype(np.float32)
 
 
-@lru_cache(1024)
-def keypoints_of(folder: str, place: Place) -> tuple[Any, Any]:
-    """Returns the positions and SIFT descriptors of the keypoints in an image or frame."""
-    file = cv2.VideoCapture(f"{folder}/{place[0]}", cv2.CAP_FFMPEG)
-    file.set(cv2.CAP_PROP_POS_FRAMES, place[1] or 0)
-    if (image := file.read()[1]) is None:
-        raise OSError(f"OpenCV cannot read {folder}/{place[0]}.")
-    scale = 320 / max(image.shape)
-    small = cv2.resize(image, None, fx=scale, fy=scale, interpolation=cv2.INTER_AREA)
-    points, descriptors = cv2.SIFT.create(300, contrastThreshold=0.01).detectAndCompute(small, None)
-    return cv2.KeyPoint.convert(points), descriptors
+def features_of(image: Any) -> tuple[Any, ...]:
+    """Returns an RGB image's thumbnail, and the SIFT keypoints and descriptors of a small copy."""
+    size = [max(1, round(320 * side / max(image.shape))) for side in image.shape[1::-1]]
+    small = cv2.resize(cv2.cvtColor(image, cv2.COLOR_RGB2GRAY), size, interpolation=cv2.INTER_AREA)
+    return cv2.resize(image, (32, 32), interpolation=cv2.INTER_AREA), *SIFT.detectAndCompute(small, None)
 
 
-def is_copy(folder: str, first: Place, second: Place) -> bool:
-    """Returns whether shifting, scaling and rotating one image brings enough of its keypoints onto the other's."""
-    (points, descriptors), (others, other_descriptors) = (keypoints_of(folder, at) for at in (first, second))
-    if min(len(points), len(others)) < MIN_MATCHES:
-        return False
+def is_copy(first: Any, second: Any) -> bool:
+    """Returns whether two images look equal, or shifting, scaling and rotating brings enough keypoints together."""
+    (thumbnail, points, descriptors), (other_thumbnail, others, other_descriptors) = first, second
+    is_equal = bool(cv2.absdiff(thumbnail, other_thumbnail).max() <= MAX_DIFFERENCE)
+    if is_equal or min(len(points), len(others)) < MIN_MATCHES:
+        return is_equal
     matches = cv2.BFMatcher(crossCheck=True).match(descriptors, other_descriptors)
-    starts, ends = points[[m.queryIdx for m in matches]], others[[m.trainIdx for m in matches]]
+    starts, ends = np.stack([(points[m.queryIdx].pt, others[m.trainIdx].pt) for m in matches], 1)
     return len(matches) >= MIN_MATCHES and cv2.estimateAffinePartial2D(starts, ends)[1].sum() >= MIN_MATCHES
 
 
-def deduplicate(masks: str, folder: str, kept: str) -> Iterator[tuple[Place, Place]]:
+def deduplicate(masks: str, inputs: str, kept: str) -> Any:
     """Yields each copy with its original, and then writes the other rows to a Parquet file."""
     rows, places, vectors = read_rows(masks, "image_embedding")
-    index = NearestNeighbors(radius=np.sqrt(2 - 2 * MIN_SIMILARITY)).fit(vectors)
+    images = gwm.read_masks(masks, columns=["source", "frame_index"], images=inputs).iter_rows()
+    features = {(name, at): features_of(image) for name, at, image in map(dict.values, images) if image.size}
+    index = NearestNeighbors(radius=1 - MIN_SIMILARITY, metric="cosine").fit(vectors)
     is_kept = np.ones(len(rows), np.bool_)
     for row in filter(is_kept.item, range(len(rows))):
         for other in index.radius_neighbors(vectors[[row]], return_distance=False)[0]:
-            if other > row and is_kept[other] and is_copy(folder, places[row], places[other]):
+            pair = features.get(places[row]), features.get(places[other])  # a changed input has none
+            if other > row and is_kept[other] and all(pair) and is_copy(*pair):
                 is_kept[other] = False
                 yield places[other], places[row]
     pq.write_table(rows.filter(is_kept), kept)
 
 
-def search(masks: str, queries: str, num_results: int = 5) -> Iterator[list[Place]]:
+def search(masks: str, queries: str, num_results: int = 5) -> Any:
     """Yields each query, followed by the images whose objects are most like its own."""
     _, places, vectors = read_rows(masks, "mask_embedding")
     _, query_places, query_vectors = read_rows(queries, "mask_embedding")
-    index = NearestNeighbors(n_neighbors=min(num_results, len(places))).fit(vectors)
+    index = NearestNeighbors(n_neighbors=min(num_results, len(places)), metric="cosine").fit(vectors)
     for query, results in zip(query_places, index.kneighbors(query_vectors)[1], strict=True):
         yield [query, *(places[row] for row in results)]
 

@@ -2,25 +2,35 @@
 
 import os
 import runpy
+import shutil
 import subprocess
 import sys
+import tarfile
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import cv2
 import mlflow
 import numpy as np
+import pillow_heif
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 import torch
 import yaml
+from PIL import Image
 
 import gwm
 from gwm.extras.demo import scenes
+from gwm.formats.dataset import Dataset
 from gwm.masks.embeddings import EMBEDDING_TYPE
 from gwm.media.pictures import encode_jpeg
+from gwm_model import save_segmenter
+from gwm_model.config import SegmenterConfig
+from gwm_model.networks.segmenter import build_segmenter
 from tests.helpers.paths import PROJECT
+from tests.helpers.stages import StagesOfSegment
 
 EXAMPLES = PROJECT / "infra/examples"
 
@@ -33,31 +43,87 @@ def test_an_example_stays_short(name: str, limit: int) -> None:
     assert len((EXAMPLES / name).read_text().splitlines()) < limit
 
 
+def embedded(folder: Path, **embeddings: Mapping[Any, Any]) -> str:
+    """Segments a folder's `inputs`, and adds columns with these embeddings, by source and frame; returns the output."""
+    unet = SegmenterConfig(architecture="unet", num_masks=3, height_px=32, width_px=48, hidden_channels=8)
+    save_segmenter(build_segmenter(unet), folder / "model")
+    stages = StagesOfSegment(folder, str(folder / "model"))
+    config = stages.config(images=str(folder / "inputs"), frames=False)
+    stages.run(config)
+    output = Dataset.read(config.output, kind="masks")
+    for entry in output.entries():
+        table = output.read_shard(entry.unit)
+        places = [*zip(table["source"].to_pylist(), table["frame_index"].to_pylist(), strict=True)]
+        for column, by_place in embeddings.items():
+            table = table.append_column(column, pa.array([*map(by_place.get, places)], EMBEDDING_TYPE))
+        output.write_shard(entry.unit, table)
+    return config.output
+
+
 @pytest.mark.variant
-def test_copies_are_removed_and_objects_are_found(tmp_path: Path) -> None:
+@pytest.mark.usefixtures("ray_local")
+def test_copies_are_removed_whatever_their_format_and_objects_are_found(tmp_path: Path) -> None:
     noise = np.random.default_rng(0).integers(0, 256, (3, 24, 32, 3), np.uint8)
     first, second, third = (cv2.resize(each, (320, 240), interpolation=cv2.INTER_CUBIC) for each in noise)
-    cv2.imwrite(f"{tmp_path}/large.png", first)
-    cv2.imwrite(f"{tmp_path}/copy.jpg", first[12:-12:2, 16:-16:2])
-    cv2.imwrite(f"{tmp_path}/alike.jpg", second[::2, ::2])
-    scenes.write_video(tmp_path / "video.mp4", np.stack([third, first]))
-    columns = {
-        "source": ["copy.jpg", "large.png", "alike.jpg", "video.mp4", "video.mp4", "broken.jpg"],
-        "frame_index": [None, None, None, 0, 1, None],
-        "width_px": [144, 320, 160, 320, 320, None],
-        "image_embedding": pa.array([[127, 9], [127, 0], [127, 0], [0, 127], [127, 0], None], EMBEDDING_TYPE),
-        "mask_embedding": pa.array([[127, 0], [127, 20], [0, 127], None, None, None], EMBEDDING_TYPE),
+    (inputs := tmp_path / "inputs").mkdir()
+    Image.fromarray(first).save(inputs / "large.png")
+    Image.fromarray(first[12:-12:2, 16:-16:2]).save(inputs / "copy.jpg")
+    Image.fromarray(first).save(inputs / "web.avif")
+    pillow_heif.from_pillow(Image.fromarray(first)).save(inputs / "phone.heic", tile_size=64)
+    Image.fromarray(second[::2, ::2]).save(inputs / "alike.jpg")
+    with tarfile.open(inputs / "pack.tar", "w") as archive:
+        archive.add(inputs / "copy.jpg", "a.jpg")
+    scenes.write_video(inputs / "video.mp4", np.stack([third, first]))
+    shutil.copy(inputs / "copy.jpg", inputs / "deleted.jpg")
+    (inputs / "broken.jpg").write_bytes(b"broken")
+    large, copy, alike, deleted = (
+        (name, None) for name in ("large.png", "copy.jpg", "alike.jpg", "deleted.jpg")
+    )
+    copies = [copy, ("web.avif", None), ("phone.heic", None), ("pack.tar/a.jpg", None), ("video.mp4", 1)]
+    of_images = dict.fromkeys([large, alike, deleted, *copies], (127, 0)) | {
+        copy: (127, 9),
+        ("video.mp4", 0): (0, 127),
     }
-    (tmp_path / "shards").mkdir()
-    pq.write_table(pa.table(columns), tmp_path / "shards/all.parquet")
+    of_masks = {copy: (127, 0), large: (127, 20), alike: (0, 127)}
+    masks = embedded(tmp_path, image_embedding=of_images, mask_embedding=of_masks)
+    (inputs / "deleted.jpg").unlink()
     example = runpy.run_path(str(EXAMPLES / "similar_images.py"))
 
-    large, copy, alike = ((name, None) for name in ("large.png", "copy.jpg", "alike.jpg"))
-    pairs = example["deduplicate"](tmp_path, tmp_path, tmp_path / "kept.parquet")
-    assert dict(pairs) == {copy: large, ("video.mp4", 1): large}
+    pairs = example["deduplicate"](masks, str(inputs), tmp_path / "kept.parquet")
+    assert dict(pairs) == dict.fromkeys(copies, large)
     kept = pq.read_table(tmp_path / "kept.parquet")["source"].to_pylist()
-    assert kept == ["large.png", "video.mp4", "alike.jpg"]
-    assert next(example["search"](tmp_path, tmp_path)) == [large, large, copy, alike]  # the query comes first
+    assert kept == ["large.png", "video.mp4", "alike.jpg", "deleted.jpg"]
+    assert next(example["search"](masks, masks)) == [large, large, copy, alike]  # the query comes first
+
+
+@pytest.mark.variant
+def test_pictures_without_keypoints_are_copies_only_if_they_are_equal() -> None:
+    def ball(x: int = 200, colour: tuple[int, int, int] = (200, 30, 30)) -> Any:
+        return cv2.circle(np.full((300, 400, 3), 255, np.uint8), (x, 150), 80, colour, -1, cv2.LINE_AA)
+
+    example = runpy.run_path(str(EXAMPLES / "similar_images.py"))
+    compressed = cv2.imdecode(cv2.imencode(".jpg", ball())[1], cv2.IMREAD_COLOR)
+    halved = cv2.resize(ball(), (200, 150), interpolation=cv2.INTER_AREA)
+    others = (
+        ball(),
+        compressed,
+        halved,
+        ball(x=260),
+        ball(colour=(30, 30, 200)),
+        np.zeros((1, 900, 3), np.uint8),
+    )
+    original = example["features_of"](ball())
+    found = [example["is_copy"](original, example["features_of"](other)) for other in others]
+    assert found == [True, True, True, False, False, False]
+
+
+@pytest.mark.variant
+def test_a_search_without_any_object_ends_with_a_sentence(tmp_path: Path) -> None:
+    (tmp_path / "shards").mkdir()
+    columns = {"source": ["night.png"], "width_px": [300], "mask_embedding": pa.array([None], EMBEDDING_TYPE)}
+    pq.write_table(pa.table(columns), tmp_path / "shards/all.parquet")
+    with pytest.raises(SystemExit, match="has a mask_embedding: empty masks"):
+        next(runpy.run_path(str(EXAMPLES / "similar_images.py"))["search"](tmp_path, tmp_path))
 
 
 @pytest.mark.slow
