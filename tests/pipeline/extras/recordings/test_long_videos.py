@@ -142,12 +142,12 @@ def test_regions_come_as_images_polygons_and_outlines_for_all_videos_or_for_each
     Path("roi/door.txt").write_text("0 0 32 0 32 48 0 48\n")
     shape = {"shape_type": "rectangle", "points": [[0, 0], [23.4, 48]], "label": "x"}
     Path("roi/b.mp4.json").write_text(json.dumps({"shapes": [shape], "imageHeight": 48, "imageWidth": 64}))
-    Path("roi/typo.txt").write_text("0 0 9 9")
+    Path("roi/d_mask.txt").write_text("0 0 9 9")
     options = "decode.roi=roi", "decode.ignore=0,0,64,22"
     assert segment(*options, images="videos") == 1
-    assert "has a file for typo, but no input has that name, and d.mp4 has" in capsys.readouterr().err
+    assert "has a file for d_mask, but no input has that name, and d.mp4 has" in capsys.readouterr().err
     assert not Path("masks").exists()
-    Path("roi/typo.txt").unlink()
+    Path("roi/d_mask.txt").rename("roi/idle.txt")
     assert segment(*options, images="videos") == DONE
     for row in rows():
         expected = truth(row["frame_index"])
@@ -432,12 +432,13 @@ def test_tables_say_when_and_where(monkeypatch):
 def test_an_output_without_times_gets_them_from_its_videos(tmp_path):
     released = TESTS / "released/b34fb3d" / "recordings"
     shutil.copytree(released, tmp_path, dirs_exist_ok=True)
-    found = exported("tracks.csv", "images=videos")
-    times_s = [float(row["time_s"]) for row in found if row["video"] == "sound.mp4"]
-    assert times_s
-    assert times_s == pytest.approx(
-        [int(row["frame_index"]) / 25 for row in found if row["video"] == "sound.mp4"]
-    )
+    events = exported("events.csv", "images=videos", "events.min_length_s=0")
+    found = [row for row in events if row["video"] == "sound.mp4"]
+    assert found
+    for row in found:
+        frames = int(row["first_frame"]), int(row["clearest_frame"]), int(row["last_frame"]) + 1
+        times_s = [float(row[name]) for name in ("start_s", "clearest_s", "end_s")]
+        assert times_s == pytest.approx([frame / 25 for frame in frames])
 
 
 @pytest.mark.parametrize("is_marked", [True, False])
