@@ -29,8 +29,12 @@ def stated_times_s(tiff: TiffFile, num_frames: int, series: int = 0) -> Seconds 
 
     The times that OME records for its planes come first, then its interval, and then that of ImageJ.
     """
-    of_ome = (partial(read, series=series) for read in (_of_ome_planes, _of_ome_interval))
-    for read in (*of_ome, _of_imagej_interval):
+    readers = (
+        partial(_of_ome_planes, series=series),
+        partial(_of_ome_interval, series=series),
+        partial(_of_imagej_interval),
+    )
+    for read in readers:
         with suppress(LookupError, ValueError, ET.ParseError):
             times_s = read(tiff, num_frames)
             steps_s = np.diff(times_s)

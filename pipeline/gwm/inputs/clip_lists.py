@@ -127,13 +127,15 @@ def _sides(names: tuple[str, ...], filled: tuple[str, ...]) -> Sequence[_Column]
     columns = [column for column in SIDES if column.name in names]
     starts = [column for column in columns if column.role == "start"]
     ends = [column for column in columns if column.role != "start"]
-    if any(end.role == "end" for end in ends) and not any(start.name in filled for start in starts):
+    filled_starts = [start for start in starts if start.name in filled]
+    if not filled_starts and any(end.role == "end" for end in ends):
         ends = [end for end in ends if end.role != "duration"]  # it is that of the whole video
     pairs = [(start, end) for start, end in product(starts, ends) if start.unit == end.unit]
     used = [pair for pair in pairs if pair[0].name in filled or pair[1].name in filled]
     if used:
         return min(used, key=lambda pair: _rank(*pair, filled))
-    if start := next((column for column in starts if column.name in filled), None):
+    if filled_starts:
+        start = filled_starts[0]
         raise GwmError(
             f"The list gives the {start.name} of its clips, but no end or duration in {start.unit}: add the column "
             f"{start.spelling.format('end')}, where an empty cell means the video's end, or add "
