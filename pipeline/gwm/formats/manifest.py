@@ -292,7 +292,7 @@ def read_shard_entry(shard_url: str, num_bytes: int) -> ShardEntry | None:
         data = storage.read_bytes(shard_url, max(0, num_bytes - end), num_bytes)
         try:
             entry = shard_entry(unit_of(shard_url), data, num_bytes)
-        except pa.ArrowException as error:
+        except (pa.ArrowException, OSError, ValueError) as error:  # a damaged footer, which is in memory
             problem = error
         else:
             return entry if entry.source else None  # our shards name theirs

@@ -96,9 +96,7 @@ def test_a_job_whose_state_stays_the_same_is_silent(output: str, monkeypatch: py
         pass
     (job,) = read_states(output)
     monkeypatch.setattr("gwm.cli.status.WATCHED_S", 0.0)
-    monkeypatch.setattr(
-        "gwm.cli.status.time", Mock(time=lambda: job.progress["updated"] + 600, monotonic=lambda: 0)
-    )
+    monkeypatch.setattr("gwm.engine.liveness.time", Mock(time=lambda: job.progress["updated"] + 600))
     assert [line["state"] for line in output_status(output)] == ["silent for 600 s"]
 
 

@@ -25,7 +25,7 @@ from gwm.config import DecodeLimits, EstimateFlowConfig, PrepareConfig
 from gwm.extras.evaluate.layouts import AnnotatedSequence
 from gwm.extras.evaluate.predictions import find_predictions, read_predictions
 from gwm.flow.estimate_flow import load_estimator
-from gwm.formats.dataset import Dataset
+from gwm.formats.dataset import Dataset, unit_id
 from gwm.formats.flow_reader import open_flow_dataset
 from gwm.formats.masks import MaskRow, mask_table
 from gwm.formats.model import Model
@@ -103,11 +103,11 @@ def test_archives_of_predictions(tmp_path: Path) -> None:
 
 def test_shards_of_masks(tmp_path: Path) -> None:
     dataset = Dataset.open(str(tmp_path), kind="masks", values={})
-    path, rle = Path(dataset.shard_url("unit")), encode_mask(np.eye(8, dtype=np.bool_))
+    path, rle = Path(dataset.shard_url(unit_id("dog"))), encode_mask(np.eye(8, dtype=np.bool_))
 
     def shard(height_px: int | None, width_px: int | None, counts: bytes) -> bytes:
         row = MaskRow(source="dog", frame_index=0, height_px=height_px, width_px=width_px, mask_rle=counts)
-        dataset.write_shard("unit", mask_table([row], source="dog", segments=False))
+        dataset.write_shard(unit_id("dog"), mask_table([row], source="dog", segments=False))
         return path.read_bytes()
 
     pq.write_table(pa.table({"source": ["dog"], "frame_index": ["zero"]}), tmp_path / "other.parquet")
