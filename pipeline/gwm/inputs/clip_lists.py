@@ -133,7 +133,7 @@ def _sides(names: tuple[str, ...], filled: tuple[str, ...]) -> Sequence[_Column]
     pairs = [(start, end) for start, end in product(starts, ends) if start.unit == end.unit]
     used = [pair for pair in pairs if pair[0].name in filled or pair[1].name in filled]
     if used:
-        return min(used, key=lambda pair: _rank(*pair, filled))
+        return min(used, key=lambda pair: _rank(pair[0], pair[1], filled))
     if filled_starts:
         start = filled_starts[0]
         raise GwmError(
