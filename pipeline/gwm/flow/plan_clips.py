@@ -140,7 +140,7 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
                 "unit": self._unit_id(source, *id_parts, *revision(index)),
                 "source": source.name,
                 "frame_index": numbers.tolist(),
-                "pts_s": index.stamps_s[numbers].tolist(),
+                "pts_s": index.stated_stamps_s[numbers].tolist(),
                 "files": files.pick(numbers.tolist()),
                 "height_px": height_px,
                 "width_px": width_px,

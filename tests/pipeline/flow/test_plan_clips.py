@@ -74,7 +74,7 @@ def test_a_folder_of_frames_is_one_video(make_frame_folder, stages):
     clips = stages.plan(stages.config(decode={"height_px": 24}))
     assert [clip.files.kind for clip in clips] == ["files", "files"]
     assert [url.rsplit("/", 1)[1] for url in clips[1].files.urls] == ["00007.png", "00008.png", "00009.png"]
-    assert clips[1].pts_s == [7 / 24, 8 / 24, 9 / 24]
+    assert clips[1].frame_index == [7, 8, 9]
     assert (clips[0].height_px, clips[0].width_px) == (24, 32)
 
 
@@ -137,10 +137,10 @@ def test_a_video_in_quarantine_is_not_looked_at_until_it_is_retried(make_video, 
     assert "has 1 frame to use" in failure.reason
 
 
-@pytest.mark.parametrize(("frame_rate", "frames_per_s"), [(None, 24), (10.0, 10)])
-def test_frames_of_a_folder_have_the_times_at_which_they_play(
+@pytest.mark.parametrize(("frame_rate", "frames_per_s"), [(None, np.nan), (10.0, 10)])
+def test_frames_of_a_folder_have_times_only_at_a_stated_rate(
     make_frame_folder, stages, frame_rate, frames_per_s
 ):
     make_frame_folder(num_frames=4)
     (clip,) = stages.plan(stages.config(decode={"frame_rate": frame_rate}))
-    assert clip.pts_s == pytest.approx(np.arange(4) / frames_per_s)
+    assert clip.pts_s == pytest.approx(np.arange(4) / frames_per_s, nan_ok=True)

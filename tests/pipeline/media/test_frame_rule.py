@@ -115,7 +115,7 @@ def test_each_unit_has_the_frames_of_a_plain_decode(fault, seed, stages, segment
     )
     for clip in reversed(clips):
         check(clip.frame_index, next(decode(clip)).frames)
-        assert (np.diff(clip.pts_s) > 0).all()
+        assert np.isnan(clip.pts_s).all() if path.suffix == ".mjpeg" else (np.diff(clip.pts_s) > 0).all()
 
     source = Source(url=str(path), name=path.name, kind="video")
     index = video.probe(source)

@@ -136,6 +136,11 @@ class VideoIndex:
         """Each frame's time stamp; for frames without one, the time at which they play."""
         return self.times_s if self.start_s is None else self.pts_s
 
+    @property
+    def stated_stamps_s(self) -> npt.NDArray[np.float64]:
+        """Each frame's time stamp; NaN if neither the input nor the user states any times."""
+        return np.full(len(self.pts), np.nan) if self.stamps == "none" else self.pts_s
+
     def at_rate(self, frame_rate: float | None) -> "VideoIndex":
         """Returns the index retimed to a constant `frame_rate`, if one is given, and without its now unsynced audio."""
         if frame_rate is None:
