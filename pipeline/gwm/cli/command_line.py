@@ -3,6 +3,7 @@
 import json
 import posixpath
 from collections.abc import Sequence
+from contextlib import suppress
 from itertools import islice
 from typing import Any
 
@@ -107,9 +108,11 @@ def _inputs_as_recorded(command: str, config: Any) -> str:
     """Returns the name under which a job's output knows its inputs, even if they have moved since."""
     spec = input_of(command, config)
     output = Dataset.found(config.output)
-    if output and not kept_options.read_options(output.url, inputs_path(spec, output.root)):
-        output = follow_move(output, spec, config.decode, output.read_manifest, writes=False)
-    return inputs_path(spec, (output and output.root) or input_root(spec))
+    with suppress(GwmError):  # the command names such a fault itself, in its own order
+        if output and not kept_options.read_options(output.url, inputs_path(spec, output.root)):
+            output = follow_move(output, spec, config.decode, output.read_manifest, writes=False)
+        return inputs_path(spec, (output and output.root) or input_root(spec))
+    return spec
 
 
 def _ending(command: str, values: dict[str, Any]) -> str:
