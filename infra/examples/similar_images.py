@@ -27,6 +27,10 @@ def read_rows(masks: str, column: str) -> tuple[Any, list[Place], Any]:
     if not (rows := rows.filter(rows[column].is_valid())):
         sys.exit(f"No image of {masks} has a {column}: empty masks and failed images have none.")
     places = list(zip(rows["source"].to_pylist(), rows["frame_index"].to_pylist(), strict=True))
+    once = sorted(
+        {place: row for row, place in enumerate(places)}.values()
+    )  # simultaneous jobs repeat images
+    rows, places = rows.take(once), [places[row] for row in once]
     return rows, places, np.stack(rows[column].to_numpy()).astype(np.float32)
 
 
