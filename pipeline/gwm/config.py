@@ -363,6 +363,10 @@ class PrepareConfig:
         )
 
 
+MAY_DIFFER = ("height_px", "width_px", "backbone.frozen", "backbone.patch_stride_px")
+"""Segmenter options that may differ from `initial_model`, as its weights' shapes and meaning do not depend on them."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrainConfig:
     """gwm train: flow shards -> segmenter."""
@@ -377,6 +381,8 @@ class TrainConfig:
     initial_model: str | None = None
     """A segmenter to start from, as `model` of segment, instead of a fresh head. It brings its own `segmenter` options;
     the input size, backbone.frozen and backbone.patch_stride_px may be changed."""
+    given_defaults: tuple[str, ...] = field(default=(), metadata=STATE)
+    """Those of MAY_DIFFER that the user has given with their default values, which then replace `initial_model`'s."""
     validation: str | None = None
     """Images with true masks or boxes, in a layout that gwm evaluate reads: images/ beside masks/, COCO or YOLO. The
     trained and the built-in model are scored on up to 200 of them; they never enter training. A rerun without this

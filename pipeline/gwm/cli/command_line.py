@@ -4,6 +4,7 @@ import json
 import posixpath
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from itertools import islice
 from typing import Any
 
@@ -12,6 +13,7 @@ from gwm.cli.schema import CONFIGS, PLACES
 from gwm.common.config_files import read_config_files
 from gwm.common.console import REFUSED, inform, printable
 from gwm.common.errors import GwmError
+from gwm.common.fingerprint import flatten
 from gwm.common.load_config import (
     NO_OPTIONS,
     TO_BE_GIVEN,
@@ -20,7 +22,7 @@ from gwm.common.load_config import (
     merged_values,
     python_options,
 )
-from gwm.config import DecodeLimits
+from gwm.config import MAY_DIFFER, DecodeLimits, TrainConfig
 from gwm.formats import kept_options
 from gwm.formats.dataset import Dataset, kind_of
 from gwm.formats.job_states import inputs_path
@@ -32,6 +34,7 @@ from gwm.inputs.sources import find_images, matched_by
 from gwm.inputs.tables import LIST_SUFFIXES
 from gwm.io import storage
 from gwm.resume.moves import follow_move
+from gwm_model.config import SegmenterConfig
 
 MEDIA_COMMANDS = ("prepare", "adapt", "distill", "segment")
 """Commands that read the user's own images and videos."""
@@ -75,6 +78,10 @@ def read_config(
         _refuse_mistakes(command, config)
         if kept := _kept_from_last_run(command, config, left_out(command, config, path, words, options)):
             config = load_config(CONFIGS[command], path, words, {**options, **derived, **kept})
+    if command == "train" and config.initial_model:
+        given = _given_names(path, words, options)
+        defaults = tuple(key for key in _segmenter_defaults(config) if f"segmenter.{key}" in given)
+        config = replace(config, given_defaults=defaults)
     if has_no_output:
         inform(f"gwm: no output was named, so results go to {config.output}.")
     return config
@@ -86,9 +93,28 @@ def left_out(
     """Returns the names of the options that an output keeps, and that the user has not given for this config."""
     if command not in kept_options.COMMANDS:
         return set()
+    return kept_options.kept_values(config).keys() - _given_names(path, words, options)
+
+
+def left_to_initial_model(config: Any) -> set[str]:
+    """Returns the names of the options for which a training takes the values of its initial model."""
+    if not isinstance(config, TrainConfig) or not config.initial_model:
+        return set()
+    return {f"segmenter.{key}" for key in _segmenter_defaults(config) if key not in config.given_defaults}
+
+
+def _given_names(path: str | None, words: Sequence[str], options: Options) -> set[str]:
+    """Returns the dotted names of the options that a file, the arguments or Python values give."""
     given = {word.partition("=")[0] for word in words}
     given.update(name for layer in (*read_config_files(path), options) for name in python_options(layer))
-    return kept_options.kept_values(config).keys() - given
+    return given
+
+
+def _segmenter_defaults(config: TrainConfig) -> list[str]:
+    """Returns the segmenter's options that have their default values, of those that may differ from a model's."""
+    values = flatten(config.segmenter)
+    defaults = flatten(SegmenterConfig())
+    return [key for key in MAY_DIFFER if values[key] == defaults[key]]
 
 
 def _kept_from_last_run(command: str, config: Any, names: set[str]) -> Options:

@@ -24,7 +24,7 @@ from requests import RequestException
 
 import gwm
 import gwm_model
-from gwm.cli.command_line import left_out, read_command_line
+from gwm.cli.command_line import left_out, left_to_initial_model, read_command_line
 from gwm.cli.final_summary import result_lines
 from gwm.cli.places import PATHS, RESULTS, input_of
 from gwm.common import user_code
@@ -85,8 +85,8 @@ def submit(
     client = job_client(address)
     if not config.tracking.uri and TRACKING_VARIABLE not in variables:
         variables |= _tracking_of_shell(config.output)
-    # The job takes the options that were left out from its output.
-    text = as_yaml(config, without=left_out(command, config, path, words))
+    # The job takes the options that were left out from its output, or from its initial model.
+    text = as_yaml(config, without=left_out(command, config, path, words) | left_to_initial_model(config))
     with job_errors(str(address)):
         job_id = _start(client, command, config, text, variables)
         inform(

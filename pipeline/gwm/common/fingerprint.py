@@ -71,6 +71,7 @@ NEUTRAL: Mapping[str, Scalar] = {
     "write_embeddings": False,
     "min_confidence": 0.3,
     "tiles": 1,
+    "given_defaults": "[]",
     "instance_steps": None,
     "instance_labels": "auto",
     "classes": "[]",

@@ -10,7 +10,8 @@ import math
 import os
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from functools import cache
+from functools import cache, reduce
+from operator import getitem
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -58,8 +59,8 @@ def as_yaml(config: Any, *, without: Collection[str] = ()) -> str:
     """Returns a config as YAML that `load_config` can read, `without` the options of some dotted names."""
     values = _options_of(config)
     for name in without:
-        section, _, option = name.rpartition(".")
-        del (values[section] if section else values)[option]
+        *sections, option = name.split(".")
+        del reduce(getitem, sections, values)[option]
     return str(yaml.safe_dump(values, sort_keys=False, width=math.inf))
 
 

@@ -8,15 +8,12 @@ import torch
 
 from gwm.common.errors import GwmError, as_gwm_error
 from gwm.common.fingerprint import flatten
-from gwm.config import TrainConfig
+from gwm.config import MAY_DIFFER, TrainConfig
 from gwm.formats.model import Model, fresh_segmenter
 from gwm_model.config import SegmenterConfig
 from gwm_model.networks.residual_maskformer import ResidualMaskFormer
 from gwm_model.networks.segmenter import Segmenter, reconfigured
 from gwm_model.networks.two_region_head import TwoRegionHead
-
-MAY_DIFFER = ("height_px", "width_px", "backbone.frozen", "backbone.patch_stride_px")
-"""Segmenter options that may differ from `initial_model`, as its weights' shapes and meaning do not depend on them."""
 
 
 def initial_segmenter(config: TrainConfig, model: Model | None) -> Segmenter:
@@ -29,6 +26,7 @@ def initial_segmenter(config: TrainConfig, model: Model | None) -> Segmenter:
     if isinstance(segmenter.head, TwoRegionHead):
         _replace_head(segmenter, segmenter.head, config.seed)
     changes = _changed_options(config.segmenter, segmenter.config, model.segmenter().config)
+    changes |= {key: flatten(config.segmenter)[key] for key in config.given_defaults}
     _check_changes(changes, segmenter.config, model.url)
     if not changes:
         return segmenter
@@ -50,7 +48,7 @@ def _replace_head(segmenter: Segmenter, stored: TwoRegionHead, seed: int) -> Non
 def _changed_options(requested: SegmenterConfig, *unchanged: SegmenterConfig) -> dict[str, Any]:
     """Returns the requested options that differ from the `unchanged` configs and the defaults, by dotted name.
 
-    A default value counts as not given, so that nobody has to repeat the model's options.
+    A default value changes nothing, so that nobody has to repeat the model's options: see `given_defaults`.
     """
     known = [flatten(config) for config in (*unchanged, SegmenterConfig())]
     changes = {

@@ -1,5 +1,6 @@
 """The job that trains a segmenter on flow shards: all of `gwm train`, and the last step of adapting to videos."""
 
+import json
 from dataclasses import dataclass, replace
 from typing import Literal
 
@@ -248,6 +249,8 @@ def training_job(
         segmenter = replace(config.segmenter, architecture="residual")
         config = replace(config, segmenter=segmenter, initial_model=None)
     config = replace(config, classes=())  # they affect only the validation, and so a rerun may change them
+    if existing is not None:  # its segmenter is settled
+        config = replace(config, given_defaults=tuple(json.loads(existing.text("given_defaults") or "[]")))
     config = config_paths.with_absolute_paths(config)
     if config.initial_model is None:
         config = with_auto_options(config, flow, existing, None)

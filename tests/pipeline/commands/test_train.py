@@ -11,12 +11,15 @@ from pathlib import Path
 import pytest
 import torch
 
+from gwm.cli.command_line import left_to_initial_model, read_command_line
 from gwm.commands.train import train
 from gwm.common.errors import GwmError
+from gwm.common.load_config import as_yaml
 from gwm.common.placement import WorkerPlacement
 from gwm.config import TrainConfig
 from gwm.formats.dataset import Dataset
 from gwm.training import initial, loop
+from gwm.training.job import begin_training
 from gwm_model import load_segmenter, save_segmenter
 from gwm_model.config import BackboneConfig, OptimizerConfig, SegmenterConfig
 from gwm_model.networks.segmenter import build_segmenter
@@ -80,6 +83,27 @@ def test_what_cannot_be_trained_is_refused_before_anything_is_written(
     with pytest.raises(GwmError, match=sentence):
         train(change(train_config, tmp_path))
     assert not Path(train_config.output).exists()
+
+
+@pytest.mark.usefixtures("without_ray")
+@pytest.mark.parametrize(("words", "height_px"), [([], 48), (["segmenter.height_px=252"], 252)])
+def test_an_option_replaces_that_of_the_initial_model_also_if_it_has_its_default_value(
+    words: list[str], height_px: int, train_config: TrainConfig, tmp_path: Path
+) -> None:
+    save_segmenter(build_segmenter(SMALL), tmp_path / "before")
+    command = [
+        train_config.flow,
+        train_config.output,
+        f"initial_model={tmp_path}/before",
+        "tracking.uri=none",
+    ]
+    config = read_command_line("train", None, [*command, *words])
+    (tmp_path / "submitted.yaml").write_text(as_yaml(config, without=left_to_initial_model(config)))
+    assert read_command_line("train", str(tmp_path / "submitted.yaml"), []) == config
+
+    for each_run in (config, read_command_line("train", None, command)):  # a rerun may leave it out
+        started = begin_training(each_run).segmenter.config
+        assert (started.height_px, started.width_px) == (height_px, SMALL.width_px)
 
 
 def test_a_run_is_not_continued_with_another_configuration_model_or_flow(
