@@ -8,7 +8,7 @@ Its two small U-Nets see a frame, its difference from the background, the flow t
 unexplained, and the built-in model's logits, called the prior. They also mark overlays such as logos and clocks, which
 move against the scenery when the camera turns. The loss uses the camera's flow at their pixels.
 
-The labeller was trained to weigh these cues on synthetic composites alone: `infra/scripts/labeller` makes its file.
+The labeller was trained to weigh these cues on synthetic composites alone: `infra/scripts/weights` makes its file.
 """
 
 from collections.abc import Sequence
@@ -51,7 +51,7 @@ SCALE = 2
 """The resolution of the labeller's input cues, as a multiple of the mask grid's."""
 OVERLAY_WINDOW_CELLS = (5, 5)
 """A cell is near an overlay if this window around it touches one."""
-BIAS = 0.8
+BIAS = 0.4
 """This is added to the labeller's logits, since it under-segments real videos. With 1.2, waves become objects."""
 SHARPNESS = 2.0
 """The factor of the logits before they become probabilities."""

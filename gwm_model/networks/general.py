@@ -1,6 +1,6 @@
 """The built-in model: a linear probe on the published DINOv2, trained on still images without labels.
 
-`infra/scripts/general-model` makes its file.
+`infra/scripts/weights` makes its file.
 """
 
 from pathlib import Path

@@ -8,11 +8,10 @@ head and probe.
 3. A few steps towards the graph cut's minimum settle the edges (Chambolle and Pock, JMIV 2011).
 4. Specks, pinholes and faint pieces are removed (`pieces.py`).
 
-`infra/scripts/decoder` trains the U-Net and the weights of the cut together, without labels.
+`infra/scripts/weights` trains the U-Net and the weights of the cut together, without labels.
 """
 
 from collections.abc import Sequence
-from contextlib import nullcontext
 from functools import cache
 from itertools import groupby
 from pathlib import Path
@@ -137,9 +136,7 @@ class MaskRefiner(nn.Module):
         )
         if not torch.compiler.is_exporting():  # a graph would keep the example's shape as a condition
             cues = cues.contiguous(memory_format=torch.channels_last)
-        precision = torch.autocast(maps.device.type, torch.bfloat16) if self.training else nullcontext()
-        with precision:
-            corrections = self.network(cues.to(next(self.network.parameters()).dtype))
+        corrections = self.network(cues.to(next(self.network.parameters()).dtype))
         # A cell's eight channels are the two corrections of its 2 x 2 pixels.
         corrections = F.pixel_shuffle(corrections.float().contiguous(), 2)
         return F.interpolate(corrections, maps.shape[2:], mode="bilinear")

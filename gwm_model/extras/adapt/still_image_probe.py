@@ -202,20 +202,26 @@ def have_halo(masks: Masks, wide: Masks, narrow: Masks) -> bool:
 
 
 def fit_probe(
-    features: Maps, targets: Sequence[Shaped[Tensor, "_ _"]], start: LinearProbe | None = None
+    features: Maps,
+    targets: Sequence[Shaped[Tensor, "_ _"]],
+    start: LinearProbe | None = None,
+    weights: Sequence[float] | None = None,
 ) -> LinearProbe:
-    """Fits a probe to patch targets from 0 to 1 by least squares, regularised towards `start` if that is given."""
+    """Fits a probe to patch targets from 0 to 1 by least squares, regularised towards `start` if that is given.
+
+    Without `weights`, all photographs count alike.
+    """
     channels, device = len(features[0]), features[0].device
     moments = torch.zeros(channels + 2, channels + 2, dtype=torch.float64, device=device)
-    for maps, wanted in zip(features, targets, strict=True):
-        moments += moments_of(maps.flatten(1), wanted.flatten()[None].float())
+    for maps, wanted, weight in zip(features, targets, weights or [1.0] * len(features), strict=True):
+        moments += weight * moments_of(maps.flatten(1), wanted.flatten()[None].float())
     towards = 0.0 if start is None else start.linear.weight.detach().flatten().to(moments) / STEEPNESS
     slope, bias = solve_ridge(
         moments, REGULARISATION, 0.0 if start is None else PULL / len(features), towards
     )
     probe = LinearProbe(channels)
-    weights = {"weight": slope.view(1, -1, 1, 1), "bias": bias.view(1) - 0.5}
-    probe.linear.load_state_dict({name: STEEPNESS * each.float() for name, each in weights.items()})
+    fitted = {"weight": slope.view(1, -1, 1, 1), "bias": bias.view(1) - 0.5}
+    probe.linear.load_state_dict({name: STEEPNESS * each.float() for name, each in fitted.items()})
     return probe.to(device)
 
 

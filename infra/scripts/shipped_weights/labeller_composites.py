@@ -23,6 +23,9 @@ from gwm_model.scene.background import (
 
 SIDE, FRAMES, PATCH = 112, 10, 8
 Y, X = np.mgrid[:SIDE, :SIDE].astype(np.float32)
+LARGE_PX = 40
+ANY_WAY, SLOW_WAY, FAST_WAY = (0.05, 5.0), (0.05, 0.3), (1.5, 5.0)
+"""How far a thing travels in the whole video, as a multiple of its size."""
 
 
 @dataclass(frozen=True)
@@ -31,6 +34,15 @@ class Photograph:
 
     image: np.ndarray
     logits: np.ndarray
+
+
+@dataclass(frozen=True, kw_only=True)
+class Photographs:
+    """What composites are made of."""
+
+    objects: Sequence[Photograph]
+    scenes: Sequence[Photograph]
+    """Photographs without any object."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -43,6 +55,17 @@ class Recipe:
     labelled_frames: int
     has_laboratories: bool
     """Dark fields; plain, slim and shimmering things; a misled general model; the scenery behind what rests."""
+    empty_scenes: float
+    """How often the scenery is a photograph without any object."""
+    close_ups: float
+    """How often the first thing is larger than the frame."""
+    mixed_speeds: float
+    """How often the last thing is fast, and those behind it are slow."""
+    partly_resting: float
+    """How often a large thing that moves has a part that does not, as the shoulders of somebody who talks.
+
+    The labeller for outdoors alone judges what equals the background. With these three, it took furniture for objects.
+    """
     moving_cameras: float
     crowds: float
     largest_in_crowd_px: float
@@ -67,6 +90,10 @@ RECIPES = {
         steps=4500,
         labelled_frames=3,
         has_laboratories=True,
+        empty_scenes=0.4,
+        close_ups=0.1,
+        mixed_speeds=0.25,
+        partly_resting=0.25,
         moving_cameras=0.4,
         crowds=0.3,
         largest_in_crowd_px=40,
@@ -87,6 +114,10 @@ RECIPES = {
         steps=4000,
         labelled_frames=2,
         has_laboratories=False,
+        empty_scenes=0.25,
+        close_ups=0,
+        mixed_speeds=0,
+        partly_resting=0,
         moving_cameras=0.45,
         crowds=0.2,
         largest_in_crowd_px=20,
@@ -113,6 +144,10 @@ class Thing:
     """[FRAMES, 2, 3]: from its pixels to the scene's."""
     flow_poses: np.ndarray
     """The same a moment later."""
+    rest_poses: np.ndarray
+    """The poses of its part that rests, which only the camera's parallax moves."""
+    resting_share: float
+    """The share of its height, from below, that rests. The part above bends away from it."""
     moves: bool
     salience: float
     """How sure the general model is of it, 0 to 1."""
@@ -121,13 +156,21 @@ class Thing:
     shimmer: float
     """By which fraction its brightness varies from place to place and from frame to frame, as in a living cell."""
 
+    def coordinates(self, t: int) -> tuple[np.ndarray, np.ndarray]:
+        """Returns its own x and y at each pixel of a frame, and how much of its motion that pixel shares, 0 to 1."""
+        own = _coordinates_in(self.poses[t])
+        if not self.resting_share:
+            return own, np.ones_like(X)
+        at_rest = _coordinates_in(self.rest_poses[t])
+        above_rest = 1 - self.resting_share - at_rest[1] / len(self.rgba)
+        mobility = (above_rest / (1 - self.resting_share) * 2).clip(0, 1)
+        return at_rest + (own - at_rest) * mobility, mobility
+
 
 class Scene:
     """One random scene."""
 
-    def __init__(
-        self, photographs: Sequence[Photograph], generator: np.random.Generator, recipe: Recipe
-    ) -> None:
+    def __init__(self, photographs: Photographs, generator: np.random.Generator, recipe: Recipe) -> None:
         self.photographs, self.random, self.recipe = photographs, generator, recipe
         self.stride = self.between(1, 20)
         """Frames of the video between two that are drawn."""
@@ -181,13 +224,14 @@ class Scene:
         noise = self.random.standard_normal((count, count, *channels), np.float32)
         return cv2.resize(noise, (SIDE, SIDE), interpolation=cv2.INTER_CUBIC)
 
-    def photograph(self) -> Photograph:
-        """Any of them."""
-        return self.photographs[int(self.random.integers(len(self.photographs)))]
+    def photograph(self, *, is_empty: bool = False) -> Photograph:
+        """Any photograph of an object, or any without one."""
+        some = self.photographs.scenes if is_empty else self.photographs.objects
+        return some[int(self.random.integers(len(some)))]
 
     def scenery(self) -> tuple[np.ndarray, np.ndarray]:
         """A crop of a photograph, whose own object stands still; and the general model's logits of it."""
-        photograph = self.photograph()
+        photograph = self.photograph(is_empty=self.chance(self.recipe.empty_scenes))
         height, width = photograph.logits.shape
         side = int(min(height, width) * self.random.uniform(0.25, 1))
         for _ in range(4 if self.chance(0.7) else 1):  # mostly beside the object
@@ -217,17 +261,26 @@ class Scene:
                 self.thing(photograph, size * self.between(0.7, 1.4), salience, self.recipe.moving_in_crowd)
                 for _ in range(count)
             ]
+        count = self.random.choice([0, 1, 1, 1, 1, 2, 2, 3, 4])
+        sizes = [self.between(30 if self.chance(0.6) else 5, 130) for _ in range(count)]
+        if count and self.chance(self.recipe.close_ups):
+            sizes[0] = self.between(SIDE, 1.8 * SIDE)
+        ways = [ANY_WAY] * count
+        if count > 1 and self.chance(self.recipe.mixed_speeds):
+            ways = [*[SLOW_WAY] * (count - 1), FAST_WAY]
         return [
-            self.thing(
-                self.photograph(),
-                self.between(30 if self.chance(0.6) else 5, 130),
-                min(1, self.sometimes(0.85, 0.3, 2)),
-                0.8,
-            )
-            for _ in range(self.random.choice([0, 1, 1, 1, 1, 2, 2, 3, 4]))
+            self.thing(self.photograph(), size, min(1, self.sometimes(0.85, 0.3, 2)), 0.8, way)
+            for size, way in zip(sizes, ways, strict=True)
         ]
 
-    def thing(self, photograph: Photograph, size: float, salience: float, share_moving: float) -> Thing:
+    def thing(
+        self,
+        photograph: Photograph,
+        size: float,
+        salience: float,
+        share_moving: float,
+        way_in_sizes: tuple[float, float] = ANY_WAY,
+    ) -> Thing:
         """A cut-out that travels, perhaps with pauses; that turns and bends where it is; or that stands."""
         rows, columns = np.nonzero(photograph.logits[::2, ::2] > 0)
         box = slice(2 * rows.min(), 2 * rows.max() + 2), slice(2 * columns.min(), 2 * columns.max() + 2)
@@ -250,7 +303,10 @@ class Scene:
             np.arange(FRAMES) == self.random.integers(1, FRAMES)
         )
         along = np.cumsum(is_going) / is_going.sum()
-        way = self.direction() * max(2.5, size * self.between(0.05, 5)) * (moves and travels)
+        resting_share = self.sometimes(self.recipe.partly_resting, 0.2, 0.6) * (moves and size > LARGE_PX)
+        if resting_share:
+            way_in_sizes = SLOW_WAY
+        way = self.direction() * max(2.5, size * self.between(*way_in_sizes)) * (moves and travels)
         turn = (
             self.random.choice([-1, 1])
             * (self.between(0.02, 0.3) if travels else self.between(0.1, 1.2))
@@ -270,13 +326,17 @@ class Scene:
         cameras = [self.travel * (t - FRAMES / 2) for t in range(FRAMES)]
         poses = np.array([*map(pose, along, cameras)])
         later = np.array([*map(pose, along + step * is_going, [each + self.pan for each in cameras])])
-        if moves and travels and self.camera_moves and self.chance(0.4):  # the camera follows it
+        rest_poses = np.array([pose(0.5, camera) for camera in cameras])
+        may_be_followed = moves and travels and self.camera_moves and not resting_share
+        if may_be_followed and self.chance(0.4):
             later[..., 2] += (self.direction() * self.between(0.1, 1) - self.pan - way * step) * is_going[
                 :, None
             ]
         softness = size * self.sometimes(0.6, 0.005, 0.04)
         shimmer = self.sometimes(0.25, 0.03, 0.25) if self.recipe.has_laboratories else 0
-        return Thing(rgba, poses, later, moves, salience, softness * moves, shimmer * moves)
+        return Thing(
+            rgba, poses, later, rest_poses, resting_share, moves, salience, softness * moves, shimmer * moves
+        )
 
     def overlay(self) -> tuple[np.ndarray, np.ndarray, bool, float, float]:
         """A logo, a caption or a clock: its place, its colour, whether it runs, its size, and its box."""
@@ -334,9 +394,8 @@ class Scene:
         self, image: np.ndarray, maps: dict[str, np.ndarray], thing: Thing, t: int, *, with_smoke: bool
     ) -> np.ndarray:
         """The image with a thing, its shadow and its smoke; `maps` get its part."""
-        back = cv2.invertAffineTransform(thing.poses[t]).astype(np.float32)
-        own = [back[axis, 0] * X + back[axis, 1] * Y + back[axis, 2] for axis in (0, 1)]
-        bend = thing.softness * self.smooth(max(4, len(thing.rgba) / 2), 2)
+        own, mobility = thing.coordinates(t)
+        bend = thing.softness * mobility[..., None] * self.smooth(max(4, len(thing.rgba) / 2), 2)
         placed = cv2.remap(thing.rgba, own[0] + bend[..., 0], own[1] + bend[..., 1], cv2.INTER_LINEAR)
         alpha, size = placed[..., 3], len(thing.rgba)
         if self.recipe.has_laboratories:
@@ -353,6 +412,7 @@ class Scene:
             flow = np.dstack(
                 [moved[axis, 0] * own[0] + moved[axis, 1] * own[1] + moved[axis, 2] for axis in (0, 1)]
             )
+            flow *= mobility[..., None]
             flow += bend * (np.abs(moved).max() > 1e-4) / self.stride
             flow *= 1 - self.sometimes(self.recipe.missed_flow[size < self.recipe.small_px], 0.6, 1)
             maps["flow"] = _over(maps["flow"], flow, shadow * self.sometimes(0.6, 0.3, 1))
@@ -462,6 +522,12 @@ def _plain_median(frames: np.ndarray, is_seen: np.ndarray) -> Background:
     spread = np.stack([_quantile(change, is_seen, share) for share in (0.5, 0.9)], -1)
     median, spread = (each.clip(0, 255).astype(np.float32) for each in (median, spread))
     return Background(median, spread, is_seen.sum(0) >= FEWEST_FRAMES)
+
+
+def _coordinates_in(pose: np.ndarray) -> np.ndarray:
+    """Returns x and y of the frame's pixels in the image of a thing with this pose, as [2, SIDE, SIDE]."""
+    back = cv2.invertAffineTransform(pose).astype(np.float32)
+    return np.stack([back[axis, 0] * X + back[axis, 1] * Y + back[axis, 2] for axis in (0, 1)])
 
 
 def _over(image: np.ndarray, other: np.ndarray, alpha: np.ndarray) -> np.ndarray:

@@ -1,4 +1,4 @@
-"""Trains the labeller on composites, without any label or real video: see infra/scripts/labeller."""
+"""Trains the labeller on composites, without any label or real video: see infra/scripts/weights."""
 
 import argparse
 from collections.abc import Sequence
@@ -8,7 +8,8 @@ from pathlib import Path
 import cv2
 import numpy as np
 import torch
-from labeller_composites import RECIPES, Photograph, Recipe, Scene
+from labeller_composites import RECIPES, Photograph, Photographs, Recipe, Scene
+from photograph_files import files_of
 from safetensors.torch import save_file
 from torch.nn import functional as F
 
@@ -17,24 +18,31 @@ from gwm_model.learning.labeller import NUM_CUES, SCALE
 from gwm_model.learning.optimisation import make_adamw, one_cycle_schedule, set_gradients, update_weights
 from gwm_model.networks.small_unet import SmallUNet
 
-PHOTOGRAPHS = 240
+OBJECTS = 280
+SCENES = 120
 BATCH_SIZE = 12
 LEARNING_RATE = 4e-3
 WARMUP_SHARE = 0.1
 WEIGHT_DECAY = 0.02
 
 
-def cut_out(files: Sequence[Path]) -> list[Photograph]:
-    """The photographs in which the built-in model finds an object, with its logits."""
-    find = gwm.load(refine={"crop_refinement": False})
-    return [
-        Photograph(found.image, (5 * found.probability - 2.5).astype(np.float32))
-        for found in find(files)
-        if 0.02 < found.mask.mean() < 0.7
-    ]
+def read_photographs(folder: Path) -> Photographs:
+    """Returns the scenes, and the photographs in which the built-in model finds an object, with its logits."""
+    find = gwm.load(refine={"method": "guided_filter", "crop_refinement": False})
+
+    def with_logits(files: Sequence[Path]) -> list[Photograph]:
+        return [
+            Photograph(each.image, (5 * each.probability - 2.5).astype(np.float32)) for each in find(files)
+        ]
+
+    objects = with_logits(files_of(folder, "objects", OBJECTS))
+    return Photographs(
+        objects=[each for each in objects if 0.02 < (each.logits > 0).mean() < 0.7],
+        scenes=with_logits(files_of(folder, "scenes", SCENES)),
+    )
 
 
-def composites(photographs: Sequence[Photograph], recipe: Recipe) -> list[np.ndarray]:
+def composites(photographs: Photographs, recipe: Recipe) -> list[np.ndarray]:
     """The samples of all scenes of a recipe."""
     cv2.setNumThreads(1)
     scenes = (Scene(photographs, np.random.default_rng(seed), recipe) for seed in range(recipe.scenes))
@@ -43,8 +51,7 @@ def composites(photographs: Sequence[Photograph], recipe: Recipe) -> list[np.nda
 
 def forward_backward(network: SmallUNet, batch: torch.Tensor) -> dict[str, torch.Tensor]:
     """Sets the gradients for a batch; returns the loss. Without its Dice term, small things are learned last."""
-    with torch.autocast("cpu", torch.bfloat16):
-        logits = network(batch[:, :NUM_CUES].to(torch.bfloat16, memory_format=torch.channels_last)).float()
+    logits = network(batch[:, :NUM_CUES].to(torch.float32, memory_format=torch.channels_last))
     targets = F.avg_pool2d(batch[:, NUM_CUES:].float(), SCALE)
     masks = logits.sigmoid()
     dice = 1 - (2 * (masks * targets).sum((2, 3)) + 4) / ((masks + targets).sum((2, 3)) + 4)
@@ -76,14 +83,14 @@ def fit(samples: Sequence[np.ndarray], steps: int) -> SmallUNet:
 
 
 def main() -> None:
-    """Replaces the weights of both labellers, or of the one that is named."""
+    """Replaces the weights of one labeller."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("photographs", type=Path)
-    parser.add_argument("recipe", nargs="?", choices=RECIPES)
+    parser.add_argument("recipe", choices=RECIPES)
     given = parser.parse_args()
-    photographs = cut_out(sorted(given.photographs.iterdir())[:PHOTOGRAPHS])
-    for recipe in [RECIPES[given.recipe]] if given.recipe else RECIPES.values():
-        save_file(fit(composites(photographs, recipe), recipe.steps).state_dict(), recipe.file)
+    recipe = RECIPES[given.recipe]
+    samples = composites(read_photographs(given.photographs), recipe)
+    save_file(fit(samples, recipe.steps).state_dict(), recipe.file)
 
 
 if __name__ == "__main__":

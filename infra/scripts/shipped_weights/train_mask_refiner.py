@@ -1,4 +1,4 @@
-"""Trains the mask refiner, without any label: see infra/scripts/decoder."""
+"""Trains the mask refiner, without any label: see infra/scripts/weights."""
 
 import argparse
 from collections.abc import Sequence
@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 import torch
 from mask_refiner_samples import Photograph, photographs, sample
+from photograph_files import files_of
 from safetensors.torch import save_file
 from torch.nn import functional as F
 
@@ -17,6 +18,7 @@ from gwm_model.postprocessing.decoder import WEIGHTS_FILE, MaskRefiner, enlarged
 
 CELLS_PX = 7, 7, 3.5
 """Of the coarse grid: linear probes have the first, and the residual head the last."""
+PHOTOGRAPHS = 400
 STEPS = 7000
 BATCH_SIZE = 4
 LEARNING_RATE = 5e-3
@@ -71,7 +73,7 @@ def main() -> None:
     """Replaces the decoder's weights."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("photographs", type=Path)
-    files = sorted(parser.parse_args().photographs.iterdir())
+    files = files_of(parser.parse_args().photographs, "objects", PHOTOGRAPHS)
     save_file(fit([*photographs(files)], STEPS).state_dict(), WEIGHTS_FILE)
 
 
