@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from gwm_model import provenance
 from gwm_model.config import COMPACT_KEY
 from gwm_model.detector.compact.recipes import RECIPES, RESNET
 from gwm_model.detector.compact.scale import Pyramid
@@ -26,6 +27,7 @@ def capabilities(description: Mapping[str, Any]) -> Capabilities:
         own_resizer=recipe.resizer,
         describes_objects=recipe.describes_objects,
         exporters=exporters,
+        rests_on=provenance.of_detector(description, recipe.backbone),
     )
 
 

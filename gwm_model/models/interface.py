@@ -1,8 +1,8 @@
 """What a kind of model gives to gwm: its `Capabilities`, and a `Predictor` that runs it.
 
 A model is a folder with two files: its description in segmenter.json, and its weights in segmenter.safetensors. The
-description has a section under the key of the model's kind. Any kind may add `classes`, `class_name`, `class_id` and
-`example_images` beside that section.
+description has a section under the key of the model's kind. Any kind may add `classes`, `class_name`, `class_id`,
+`example_images` and `rests_on` beside that section.
 """
 
 from collections.abc import Mapping
@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 from gwm_model.detector.compact.scale import AreaResizer, Pyramid
+from gwm_model.provenance import UNRECORDED, RestsOn
 from gwm_model.stills import Downscaler
 
 if TYPE_CHECKING:  # it imports torch
@@ -42,6 +43,8 @@ class Capabilities:
     tracking decodes the video again."""
     exporters: Mapping[str, str] = field(default_factory=dict)
     """For each format of `gwm export` that it has, the `module:function` from a predictor and metadata to the file."""
+    rests_on: RestsOn = frozenset({UNRECORDED})
+    """The names of the pretrained weights behind it, which `provenance.TERMS` explains."""
 
 
 class ModelKind(Protocol):

@@ -1,9 +1,12 @@
 """The segmenter as a kind of model: the built-in model, and those of `gwm train` and `gwm adapt`."""
 
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from gwm_model import provenance
+from gwm_model.detector.settings import HeadSettings
 from gwm_model.models.interface import Capabilities
 
 if TYPE_CHECKING:  # it imports torch
@@ -22,9 +25,10 @@ CAPABILITIES = Capabilities(
 )
 
 
-def capabilities(description: Mapping[str, Any]) -> Capabilities:  # noqa: ARG001
+def capabilities(description: Mapping[str, Any]) -> Capabilities:
     """Returns what a segmenter can do, which is the same for all architectures."""
-    return CAPABILITIES
+    instance_labels = HeadSettings.from_description(description).labels
+    return replace(CAPABILITIES, rests_on=provenance.of_segmenter(description, instance_labels))
 
 
 def load(folder: Path) -> "Predictor":

@@ -16,6 +16,7 @@ import torch
 from jaxtyping import Float
 from torch import Tensor, nn
 
+from gwm_model import provenance
 from gwm_model.config import BACKBONE_VARIABLE, BackboneConfig
 from gwm_model.errors import first_line
 from gwm_model.networks.dinov2 import (
@@ -38,13 +39,15 @@ TRANSFORMERS = ("vision_transformer", "deit", "eva")
 """The timm modules that define plain vision transformers."""
 EXTRA_TOKENS = ("cls_token", "dist_token", "reg_token", "register_tokens", "storage_tokens")
 """Tokens that only some transformers have; without them, the other weights compute something else."""
+DINOV2_DIGEST = "b6648320fff2290b"
+"""The `weights_digest` of the default backbone."""
 KNOWN_WEIGHTS = {
     "7cb9b683ffc4e707": (
         "they have DINOv2's shape, but were trained further, very probably on masks of salient objects: results with "
         "their last block are not learned without labels"
     )
 }
-"""Warnings about published weights, by their `weights_digest`; that of the default DINOv2 is b6648320fff2290b.
+"""Warnings about published weights, by their `weights_digest`.
 
 A backbone that is not listed may still have learned from labels, as have those of timm whose names end in `ft_in1k` or
 `tv_in1k`. DINO and DINOv2 learned from images alone.
@@ -324,6 +327,16 @@ def load_weights(network: Any, name: str, weights: str, is_transformer: bool) ->
 def load_backbone(config: BackboneConfig) -> Backbone:
     """Returns the backbone with its configured weights, in evaluation mode."""
     return Backbone(config).eval()
+
+
+def backbone_rests_on(backbone: Backbone) -> provenance.RestsOn:
+    """Returns the entry of a backbone that has just been loaded, in a model's list of pretrained weights."""
+    config = backbone.config
+    if config.weights == "none":
+        return frozenset()
+    is_downloaded = config.weights == "pretrained" and not weights_from_environment(config)
+    is_published = is_downloaded or weights_digest(backbone) == DINOV2_DIGEST
+    return provenance.of_backbone(config.name, is_published=is_published)
 
 
 def weights_digest(backbone: Backbone) -> str:

@@ -18,6 +18,7 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from gwm_model import provenance
 from gwm_model.config import (
     BACKBONE_VARIABLE,
     CONFIG_FILE,
@@ -33,7 +34,7 @@ from gwm_model.detector.settings import Calibration, HeadSettings
 from gwm_model.errors import first_line
 from gwm_model.images import InputSize, scaled_size
 from gwm_model.networks.appearance import Appearance
-from gwm_model.networks.backbone import Backbone, load_backbone
+from gwm_model.networks.backbone import Backbone, backbone_rests_on, load_backbone
 from gwm_model.networks.general import general_probe
 from gwm_model.networks.heads import UNET_MULTIPLE_PX, LinearProbe, MaskFormerHead, PeakedProbe, UNet, joined
 from gwm_model.networks.hub import hub_file
@@ -73,9 +74,14 @@ class Segmenter(nn.Module):
         self.usual_border: tuple[float, ...] | None = None
         """Each region's share of the training frames' border, which tells the background. Only a head on principal
         components has it, and only if it was trained without pseudo-labels."""
+        self.rests_on: provenance.RestsOn = frozenset()
+        """The pretrained weights that it contains or has learned from. Whatever trains it adds to these."""
         if config.architecture != "unet":
             self.backbone = load_backbone(config.backbone)
+            self.rests_on = backbone_rests_on(self.backbone)
         prior = general_probe(self.backbone) if config.uses_general_model else None
+        if prior is not None:
+            self.rests_on |= {provenance.BUILTIN}
         if config.architecture == "auto":
             config = replace(config, architecture="maskformer" if prior is None else "residual")
         sizes = config.head_sizes()
@@ -322,6 +328,7 @@ def general_segmenter() -> Segmenter:
             "give a model."
         )
     segmenter.head = probe
+    segmenter.rests_on |= {provenance.BUILTIN}
     return segmenter.eval()
 
 
@@ -335,6 +342,7 @@ def save_segmenter(segmenter: Segmenter, folder: Path | str) -> None:
     if config["reduced_channels"] is None:  # other models keep their bytes, by which outputs recognise them
         del config["reduced_channels"]
     description = {"format_version": FORMAT_VERSION, "segmenter": config}
+    description[provenance.KEY] = sorted(segmenter.rests_on)
     if segmenter.supervision is not None:
         description["examples"] = asdict(segmenter.supervision)
     if segmenter.finds_instances:
@@ -363,6 +371,7 @@ def read_segmenter_config(folder: Path | str) -> SegmenterConfig:
         HeadSettings.from_description(description)
         dict(description.get("example_images", {}))
         _usual_border(description)
+        provenance.recorded_in(description)
         backbone = dict(values.pop("backbone"))
         backbone["blocks"] = tuple(backbone["blocks"])
         return SegmenterConfig(**values, backbone=BackboneConfig(**backbone))
@@ -434,8 +443,10 @@ def load_segmenter(path: Path | str, device: torch.device | str = "cpu") -> Segm
     segmenter.class_id = description.get("class_id")
     segmenter.example_images = dict(description.get("example_images", {}))
     segmenter.usual_border = _usual_border(description)
+    head_settings = HeadSettings.from_description(description)
+    segmenter.rests_on = provenance.of_segmenter(description, head_settings.labels)
     if segmenter.instance_head is not None:
-        segmenter.instance_head.settings = HeadSettings.from_description(description)
+        segmenter.instance_head.settings = head_settings
     return segmenter.to(device).eval()
 
 
@@ -452,6 +463,7 @@ def reconfigured(segmenter: Segmenter, config: SegmenterConfig) -> Segmenter:
     other.class_id = segmenter.class_id
     other.example_images = segmenter.example_images
     other.usual_border = segmenter.usual_border
+    other.rests_on = segmenter.rests_on
     if other.instance_head is not None:
         other.instance_head.settings = segmenter.head_settings
     return other.eval()

@@ -18,20 +18,16 @@ MIN_SIMILARITY = 0.85  # the cosine of two image embeddings from which one image
 MAX_DIFFERENCE = 8  # the thumbnails of equal pictures differ by no more levels, even after compression
 MIN_MATCHES = 15  # so many matching keypoints tell a copy from another photograph of the same subject
 SIFT = cv2.SIFT.create(300, 3, contrastThreshold=0.01, edgeThreshold=10, sigma=1.6, descriptorType=cv2.CV_8U)
-Place = tuple[str, int | None]  # a file's name, and in a video the frame's number
 
 
-def read_rows(masks: str, column: str) -> tuple[Any, list[Place], Any]:
-    """Returns the rows that have this embedding, the widest images first, with their places and vectors."""
+def read_rows(masks: str, column: str) -> tuple[Any, list[tuple[str, int | None]], Any]:
+    """Returns the rows that have this embedding, each once and the widest first, with their places and vectors."""
     rows = pq.read_table(f"{masks}/shards").sort_by([("width_px", "descending"), ("source", "ascending")])
     if not (rows := rows.filter(rows[column].is_valid())):
         sys.exit(f"No image of {masks} has a {column}: empty masks and failed images have none.")
-    places = list(zip(rows["source"].to_pylist(), rows["frame_index"].to_pylist(), strict=True))
-    once = sorted(
-        {place: row for row, place in enumerate(places)}.values()
-    )  # simultaneous jobs repeat images
-    rows, places = rows.take(once), [places[row] for row in once]
-    return rows, places, np.stack(rows[column].to_numpy()).astype(np.float32)
+    row_at = {(rows["source"][at].as_py(), rows["frame_index"][at].as_py()): at for at in range(len(rows))}
+    rows = rows.take(list(row_at.values()))
+    return rows, list(row_at), np.stack(rows[column].to_numpy()).astype(np.float32)
 
 
 def features_of(image: Any) -> tuple[Any, ...]:

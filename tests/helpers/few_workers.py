@@ -19,7 +19,7 @@ SEGMENT = SegmentPlacement(
 EVALUATE = EvaluatePlacement(score_sequence=ACTOR)
 
 
-STATE = ("decode.spread_frames", "segmenter.photo_layer")
+STATE = ("given_defaults", "decode.spread_frames", "segmenter.photo_layer")
 """What gwm sets itself, and no command line takes."""
 
 

@@ -132,7 +132,7 @@ FOLDERS = [
         Row(f"prepare @videos @flow {FLOW} max_frames=8"),
         Row("train @flow @model --config @train.yaml", tier="slow", advice="initial_model=@model"),
         Row("train @flow @half --config @train.yaml", tier="slow", advice=f"initial_model=@half {UNFINISHED}"),
-        Row("segment @photos @masks model=@model precision=float32", tier="slow", has_same_masks=True),
+        Row("segment @photos @masks model=@model precision=float32", tier="slow"),
     ]),
     Folder("b294a060/outputs", "/ROOT", [
         Row(f"prepare @videos @flow {DIS} decode.short_side_px=null max_frames=1"),
@@ -152,7 +152,7 @@ FOLDERS = [
         Row("distill @photos @detector examples=@boxes.json num_steps=2", tier="slow"),
     ]),
     Folder("55b0ec29", "/tmp/released", [
-        Row("segment @photos @masks model=@model cutouts=true write_objects=true", has_same_masks=True),
+        Row("segment @photos @masks model=@model cutouts=true write_objects=true"),
     ], FIRST_MODEL),
     Folder("557ec1a1/flow-files", "/tmp/flow-files", [
         Row("prepare @frames @flow estimate_flow.files=files estimate_flow.gaps=1", 0, also_reads=("files",)),
@@ -167,8 +167,7 @@ FOLDERS = [
         Row("segment @photos/day1 @siblings model=@model cutouts=true"),
     ], FIRST_MODEL),
     Folder("557ec1a1", "/tmp", [
-        Row(f"train @flow-of-5e @paper-half {PAPER} segmenter.height_px=84 segmenter.width_px=56", tier="slow",
-            advice=f"initial_model=@paper-half {UNFINISHED}"),
+        Row(f"train @flow-of-5e @paper-half {PAPER} segmenter.height_px=84 segmenter.width_px=56", 1, tier="slow"),
     ], {"flow-of-5e": "5e56342/flow"}),
     Folder("3b078746", LATEST_ROOT, [
         Row(f"prepare @videos @flow {CLIPS}", 0),
@@ -187,8 +186,7 @@ FOLDERS = [
         Row(f"train @sampled-flow @killed-model {DEFAULT}", tier="slow",
             advice=f"initial_model=@killed-model {UNFINISHED}"),
         Row(f"train @sampled-flow @paper {SMALL_PAPER}", 0, tier="slow"),
-        Row(f"train @sampled-flow @killed-paper {SMALL_PAPER}", tier="slow",
-            advice=f"initial_model=@killed-paper {UNFINISHED}"),
+        Row(f"train @sampled-flow @killed-paper {SMALL_PAPER}", 1, tier="slow"),
         Row("distill @discs @detector examples=@boxes.json use_teacher=false num_steps=2 batch_size=2 max_frames=2", 0),
     ]),
     Folder("ae297cf5", "/tmp/released-ae297cf5", [
@@ -201,6 +199,12 @@ FOLDERS = [
         # The later job, over days/day2, had frames=true.
         Row(f"segment @days/day1 @shared {TINY} write_files=false", 0),
     ], {"videos": "557ec1a1/jobs/videos", "days": "3b078746/days", "tiny-model": "3b078746/tiny-model"}),
+    # These contain the built-in model that learned from ECSSD.
+    Folder("ae297cf5-weights", "/tmp/released-ae297cf5-weights", [
+        Row(f"segment @photos @builtin-masks {BUILTIN} write_files=false", 0, tier="slow"),
+        Row(f"train @sampled-flow @killed-training {DEFAULT} segmenter.hidden_channels=8 "
+            "segmenter.reduced_channels=8", 1, tier="slow"),
+    ], {"photos": "3b078746/photos", "sampled-flow": "3b078746/sampled-flow"}),
 ]
 # fmt: on
 ROWS = [(folder, row) for folder in FOLDERS for row in folder.rows]

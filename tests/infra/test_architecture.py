@@ -27,6 +27,7 @@ MAX_MODULE_LINES, MAX_MODULES_OF_A_FOLDER = 500, 12
 """Beyond these, ask whether it still has one job. If so, list it below; if not, split it by meaning."""
 REVIEWED = {
     GWM / "cli": "one module for each step from arguments to a shown result, and for `status` and `submit`",
+    GWM / "common": "one module for each thing that all layers need, from errors to the text of files",
     GWM / "config.py": "all options, and nothing else",
     GWM / "engine": "a job at work, from its stages to its devices",
     GWM / "extras/adapt": "one module for each kind of input that a model adapts to, and for their plan",

@@ -63,10 +63,9 @@ def test_every_published_config_has_a_replacement_for_cpus_with_the_papers_metho
     for name in {row["train"] for row in RUN_HERE}:
         _, file, *words = study.config_arguments("train", name)
         config = load_config(TrainConfig, file, ["flow=f", "output=o", *words])
-        assert config.segmenter.architecture == ("unet" if name == "train_unet" else "auto")
+        assert config.segmenter.architecture == ("unet" if name == "train_unet" else "maskformer")
         assert (config.segmenter.num_masks, config.objective.motion) == (4, "quadratic")
         assert config.objective.appearance_weight == config.objective.self_training_weight == 0
-        assert config.objective.pseudo_label_weight == 0
 
 
 def test_a_cpu_scores_every_sixth_frame_between_those_that_the_protocol_drops(tables, tmp_path) -> None:

@@ -173,7 +173,7 @@ def test_a_model_with_a_highest_frame_loss_is_trained_on_with_todays_objective(t
 def test_the_table_has_every_stored_output() -> None:
     listed = {folder.path_of(row) for folder, row in ROWS} | {LATEST / "tiny-model"}
     assert [record for record in RELEASED.rglob("dataset.json") if listed.isdisjoint(record.parents)] == []
-    assert len({folder.stored.partition("/")[0] for folder, _ in ROWS}) == 13
+    assert len({folder.stored.partition("/")[0] for folder, _ in ROWS}) == 14
 
 
 @pytest.mark.parametrize(("folder", "row"), cases(of_command("prepare")))
@@ -363,4 +363,6 @@ def test_an_output_grows_by_a_copy_of_an_input_and_by_another_job(row: Row, root
         masks = stored_masks(output)
         for source, frame in masks:
             if source == name:
-                assert_similar(masks[name, frame], masks[f"copy-{name}", frame])
+                # The stored masks of still images have passed another mask refiner.
+                expected = masks[f"../later/other-{name}" if frame is None else name, frame]
+                assert_similar(expected, masks[f"copy-{name}", frame])

@@ -12,6 +12,7 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
+from gwm_model import provenance
 from gwm_model.config import COMPACT_KEY, CONFIG_FILE, MIN_CONFIDENCE, WEIGHTS_FILE, require
 from gwm_model.detector.compact.network import CompactNetwork
 from gwm_model.detector.compact.recipes import RECIPES
@@ -42,6 +43,8 @@ class CompactDetector:
     """The embeddings of some training images, of unit length."""
     min_resemblance: float = 0.0
     """An image is unfamiliar if its cosine similarity to all `scenes` is lower than this."""
+    rests_on: provenance.RestsOn = frozenset()
+    """The pretrained weights behind it, besides its backbone's."""
 
     def __post_init__(self) -> None:
         require(0 < self.threshold < 1, "the threshold must lie between 0 and 1")
@@ -77,6 +80,7 @@ class CompactDetector:
             "class_name": self.class_name,
             **({} if self.class_id is None else {"class_id": self.class_id}),
             "example_images": self.example_images,
+            provenance.KEY: sorted(self.rests_on | provenance.of_backbone(self.network.recipe.backbone)),
         }
 
 
@@ -104,6 +108,7 @@ def load_compact_detector(folder: Path) -> CompactDetector:
             threshold=float(settings["threshold"]),
             scenes=None if scenes is None else scenes.clone(),
             min_resemblance=float(settings["min_resemblance"]),
+            rests_on=provenance.of_detector(description, RECIPES[name].backbone),
         )
     except (KeyError, TypeError, ValueError, RuntimeError, SafetensorError) as error:
         raise ValueError(f"{folder} holds no usable compact detector: {first_line(error)}.") from error

@@ -54,8 +54,10 @@ CPU_CONFIGS = {
     "train_joint": [],
     "train_unet": [
         "segmenter.architecture=unet",
+        "segmenter.reduced_channels=null",
         "segmenter.hidden_channels=16",
         "optimizer.learning_rate=3e-3",
+        "optimizer.weight_decay=0.01",
         "segmenter.height_px=128",
         "segmenter.width_px=224",
         "num_steps=600",

@@ -29,7 +29,7 @@ from gwm.formats.validation import read_validation
 from gwm.masks.chunks import DrawOverlay
 from gwm.masks.flagged import flagged_summary
 from gwm.masks.image_files import FileWriter
-from gwm.masks.job import own_model, tidy_output, write_masks
+from gwm.masks.job import masks_rest_on, own_model, tidy_output, write_masks
 from gwm.masks.merging import record_merging
 from gwm.masks.quality import quality_metrics
 from gwm.masks.unfinished_videos import unfinished_videos
@@ -37,6 +37,7 @@ from gwm.report.masks import Section, write_segment_report
 from gwm.resume.shared_names import reserve_own_folder
 from gwm.resume.to_do import JobInputs
 from gwm.resume.videos import videos_of
+from gwm_model.provenance import with_terms
 
 if TYPE_CHECKING:
     from gwm.extras.adapt.plan import LearningPlan
@@ -62,7 +63,8 @@ def segment_with_model(
     """Segments all inputs with a trained model, and writes the masks, the run's summary and its report."""
     inputs = plan.inputs
     registration = registration or {}
-    job = job.begin(inputs.root, plan.kept_types)
+    rests_on = masks_rest_on(job)
+    job = job.begin(inputs.root, plan.kept_types, rests_on)
     reserve_own_folder(job.output, inputs.spec, inputs)
     plan.roi.keep_in(job.output)
     accept_inputs(inputs)
@@ -78,6 +80,7 @@ def segment_with_model(
         summary = running.write_summary(
             images=running.totals.num_rows,
             errors=running.totals.num_errors,
+            rests_on=with_terms(rests_on | job.output.record.rests_on),
             **running.sum_up(),
             **flagged_summary(job.output, running.entries),
             **record_merging(running),

@@ -22,6 +22,7 @@ from gwm.formats.gain import gain_metrics
 from gwm.formats.instance_record import UNCHECKED, read_instance_record
 from gwm.formats.job_states import read_progress
 from gwm.formats.model import Model, describe_backbone
+from gwm.formats.provenance import model_rests_on
 from gwm.formats.validation import (
     IMAGES_FILE,
     read_validation,
@@ -37,6 +38,7 @@ from gwm.training.job import TrainingPlan, begin_training, train_segmenter
 from gwm.training.log import divergence_warning
 from gwm.training.loop import published_state
 from gwm.training.reduction import divided_background_warning
+from gwm_model.provenance import with_terms
 
 NOT_VALIDATED = (
     "The validation scores of the earlier model are left out: give validation=FOLDER again to score this one."
@@ -215,6 +217,7 @@ def summarise(
         bad_batches=state.bad_batches,
         fallbacks=state.fallbacks,
         backbone=describe_backbone(training.segmenter),
+        rests_on=with_terms(model_rests_on(result.model)),
         frames=training.flow.num_frames,
         fraction_read=training.fraction_read,
         flows=[dataset.url for dataset in training.flow.datasets],

@@ -36,13 +36,21 @@ class Job(Generic[C]):
     model: Model | None = None
     """The segmenter that `config` names, opened."""
 
-    def begin(self, root: str = "", kept_types: Sequence[tuple[str, str]] = ()) -> "Job[C]":
+    def begin(
+        self, root: str = "", kept_types: Sequence[tuple[str, str]] = (), rests_on: Collection[str] = ()
+    ) -> "Job[C]":
         """Creates the output folder, or checks that an existing one was made with the same options; returns the job."""
         # A job that started at the same time may have created the output with other sizes.
         sizes = WORK_SIZES if self.command == "segment" else ()
         kind = OUTPUTS[self.command]
         output = Dataset.open(
-            self.output.url, kind=kind, values=self.values, root=root, kept_types=kept_types, may_differ=sizes
+            self.output.url,
+            kind=kind,
+            values=self.values,
+            root=root,
+            kept_types=kept_types,
+            rests_on=rests_on,
+            may_differ=sizes,
         )
         values = {
             **self.values,

@@ -117,6 +117,7 @@ def segmenter_of(output: str, checkpoint: Checkpoint) -> Segmenter:
         segmenter = fresh_segmenter(
             replace(load_config(SegmenterConfig, None, words), photo_layer=has_photo_layer)
         )
+    segmenter.rests_on |= record.rests_on
     stored = load(checkpoint.content)
     weights = {name.removeprefix("weights."): stored[name] for name in stored if name.startswith("weights.")}
     segmenter.fit_head_to(weights)

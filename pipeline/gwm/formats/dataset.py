@@ -102,6 +102,7 @@ class Dataset:
         values: Mapping[str, Scalar],
         root: str = "",
         kept_types: Sequence[tuple[str, str]] = (),
+        rests_on: Collection[str] = (),
         may_differ: Collection[str] = (),
     ) -> "Dataset":
         """Creates a dataset for writing, or opens one that has the same `values` (options that affect the result).
@@ -110,7 +111,7 @@ class Dataset:
         naming the differences, if the dataset was made with other values, apart from those that `may_differ`.
         """
         check_writable(url)
-        encoded = encode_record(kind, values, root, kept_types)
+        encoded = encode_record(kind, values, root, kept_types, rests_on)
         found = new = parse_record(encoded, url)
         if not ownership.create_file(storage.absolute(url), ownership.RECORD, encoded):
             found = read_record(url) or new

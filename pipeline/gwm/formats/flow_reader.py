@@ -3,7 +3,6 @@
 import json
 import logging
 import math
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
@@ -18,7 +17,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from gwm.common.console import say, say_once
-from gwm.common.errors import GwmError, UnitError, parsing
+from gwm.common.errors import GwmError, parsing
 from gwm.formats import ownership
 from gwm.formats.dataset import Dataset, kind_of
 from gwm.formats.flow_record import (
@@ -31,7 +30,6 @@ from gwm.formats.flow_record import (
 )
 from gwm.formats.manifest import ShardEntry, content_digest
 from gwm.formats.model_folder import has_model
-from gwm.formats.names import sequence_name
 from gwm.formats.record import FILE, read_record
 from gwm.formats.shard_index import ShardIndex, as_names
 from gwm.inputs.patterns import folders_and_patterns, matcher
@@ -350,7 +348,7 @@ class FrameReader:
     def read(self, frame_id: int) -> Frame:
         """Reads and decodes the RGB image and the optical flow of the frame with this ID."""
         row = self._row(frame_id, self.columns)
-        return Frame(decode_image(row["image"][0].as_py()), *_flow_in(row, self.flow.gaps))
+        return Frame(decode_image(row["image"][0].as_py()), *flow_in(row, self.flow.gaps))
 
     def read_image(self, frame_id: int) -> tuple[npt.NDArray[np.uint8], int]:
         """Returns only a frame's image, and its index in its video."""
@@ -380,7 +378,7 @@ class FrameReader:
         return file.read_row_group(number, columns=columns, use_threads=False)
 
 
-def _flow_in(row: pa.Table, gaps: Sequence[int]) -> tuple[npt.NDArray[np.float32], npt.NDArray[np.bool_]]:
+def flow_in(row: pa.Table, gaps: Sequence[int]) -> tuple[npt.NDArray[np.float32], npt.NDArray[np.bool_]]:
     """Decodes a row's `Frame.flow` and `Frame.has_flow`."""
     flow = decode_flow(np.stack([stored_integers(row, gap)[0] for gap in gaps]))
     return flow, np.array([row[has_flow_column(gap)][0].as_py() for gap in gaps])
@@ -410,92 +408,3 @@ class _ByteRange(BytesIO):
 
     def tell(self) -> int:
         return super().tell() + self.start
-
-
-STILL_SIZE_PX = (16, 16)
-"""The size of the all-zero flow that stands in for a motionless clip."""
-INDEXED_SHARDS = 4096
-"""The number of shards whose frame indices are cached."""
-
-
-class VideoFlow(NamedTuple):
-    """The optical flow of N frames of a video, for G frame gaps."""
-
-    flow: npt.NDArray[np.float16]
-    """Flow [N, G, 2, H, W] in pixels at its own resolution; zeros where there is none."""
-    has_flow: npt.NDArray[np.bool_]
-    """Whether flow exists for each frame and gap, [N, G]."""
-
-    def pick(self, frames: slice) -> "VideoFlow":
-        """Returns the flow of a slice of the frames."""
-        return VideoFlow(self.flow[frames], self.has_flow[frames])
-
-
-def read_video_flow(url: str, video: str, positions: Sequence[int]) -> VideoFlow:
-    """Reads the flow of a video's frames at these indices. Frames that the dataset lacks have no flow.
-
-    The video is looked up by its source name, or else by its base name if that is unique. Raises GwmError if the
-    dataset lacks the video, and UnitError if it lacks all the frames and skipped no clip of the video as motionless.
-    """
-    by_source, by_name, gaps, with_skipped = _index(url)
-    shards = by_source.get(video) or by_name.get(sequence_name(video), ())
-    may_be_still = sequence_name(video) in with_skipped
-    if not shards and not may_be_still:
-        raise GwmError(f"flow={url} holds no video {video}.")
-    places = {position: place for place, position in enumerate(positions)}
-    frames = {
-        places[position]: (flow, has_flow)
-        for shard in shards
-        for position, flow, has_flow in _frames(shard, gaps, places)
-    }
-    if not frames and not may_be_still:
-        raise UnitError(f"flow={url} holds none of these frames of {video}")
-    shape = next((flow.shape for flow, _ in frames.values()), (len(gaps), 2, *STILL_SIZE_PX))
-    found = VideoFlow(
-        np.zeros((len(positions), *shape), np.float16), np.zeros((len(positions), len(gaps)), np.bool_)
-    )
-    for place, (flow, has_flow) in frames.items():
-        found.flow[place], found.has_flow[place] = flow, has_flow
-    return found
-
-
-@lru_cache(maxsize=2)
-def _index(
-    url: str,
-) -> tuple[Mapping[str, Sequence[str]], Mapping[str, Sequence[str]], tuple[int, ...], set[str]]:
-    """Returns flow shard URLs by video path and by base name, the frame gaps, and the videos with skipped clips."""
-    dataset = open_flow_dataset(url)
-    by_source: dict[str, list[str]] = {}
-    for entry in dataset.shards:
-        by_source.setdefault(entry.source, []).append(dataset.dataset.shard_url(entry.unit))
-    num_sources = Counter(map(sequence_name, by_source))
-    by_name = {sequence_name(source): shards for source, shards in by_source.items()}
-    by_name = {name: by_name[name] for name in by_name if num_sources[name] == 1}
-    return (
-        by_source,
-        by_name,
-        dataset.gaps,
-        {sequence_name(entry.source) for entry in dataset.dataset.skipped()},
-    )
-
-
-def _frames(
-    shard: str, gaps: Sequence[int], wanted: Mapping[int, int]
-) -> Iterator[tuple[int, npt.NDArray[np.float32], npt.NDArray[np.bool_]]]:
-    """Yields the frame index, flow [G, 2, H, W] and has-flow flags of each wanted frame in a shard."""
-    rows = [(row, position) for row, position in enumerate(_positions(shard)) if position in wanted]
-    if not rows:
-        return
-    columns = [*map(flow_column, gaps), *map(has_flow_column, gaps)]
-    with storage.open_read(shard) as source:
-        file = pq.ParquetFile(source)
-        for number, position in rows:
-            row = file.read_row_group(number, columns=columns)  # a row group is one row
-            yield position, *_flow_in(row, gaps)
-
-
-@lru_cache(maxsize=INDEXED_SHARDS)
-def _positions(shard: str) -> tuple[int, ...]:
-    """Returns a shard's frame indices. Cached, because every chunk of a video looks at all the video's shards."""
-    with storage.open_read(shard) as source:
-        return tuple(pq.read_table(source, columns=["frame_index"])["frame_index"].to_pylist())

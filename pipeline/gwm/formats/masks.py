@@ -29,7 +29,8 @@ from gwm.formats.objects import (
 from gwm.formats.record import MASK_METHOD
 from gwm.formats.rle import encode_mask, tight_box
 from gwm.inputs.columns import KEY, column_of
-from gwm.inputs.files import is_nameless, shown
+from gwm.inputs.file_kinds import is_nameless
+from gwm.inputs.files import shown
 from gwm.inputs.kinds import TIFF_SUFFIXES, VIDEO_SUFFIXES, Member, Source, is_web, member_at, suffix_of
 from gwm.inputs.legacy_names import escaped, input_url
 from gwm.inputs.lists import name_today

@@ -131,17 +131,12 @@ def _training_goes_on(record: Mapping[str, Any], output: str) -> bool:
 
 
 def _trains_replaced_head(config: Mapping[str, Any], output: str) -> bool:
-    """Whether an unfinished model's output has begun to train one of the two heads that the default head replaced."""
+    """Whether an unfinished model's output has begun to train the head with two regions, which was the default."""
     if "segmenter.architecture" not in config:  # gwm distill, which may train a teacher
         teacher = storage.join(output, "teacher")
         return storage.exists(storage.join(teacher, ownership.RECORD)) and not has_model(teacher)
     trains_on_flow = "flow" in config or storage.exists(storage.join(output, "work/flow", ownership.RECORD))
-    return trains_on_flow and (_architecture(config) == "residual" or is_of_former_cpu_config(config))
-
-
-def is_of_former_cpu_config(config: Mapping[str, Any]) -> bool:
-    """Whether a training's recorded options are those that conf/paper/cpu/train.yaml had in 0.1.0."""
-    return config.get("segmenter.backbone.features") == "keys" and "segmenter.reduced_channels" in config
+    return trains_on_flow and _architecture(config) == "residual"
 
 
 def _architecture(config: Mapping[str, Any]) -> str:

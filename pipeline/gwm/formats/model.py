@@ -182,7 +182,7 @@ def _wrap(network: "Network") -> "tuple[Predictor, Capabilities]":
     from gwm_model import ObjectFinder, Segmenter
 
     if isinstance(network, Segmenter):
-        return ObjectFinder(segmenter=network), OF_SEGMENTER
+        return ObjectFinder(segmenter=network), replace(OF_SEGMENTER, rests_on=network.rests_on)
     from gwm_model.inference.compact_predictor import CompactPredictor
 
     description = network.description()

@@ -13,6 +13,7 @@ from gwm.config import DecodeLimits
 from gwm.formats import ownership
 from gwm.formats.migrate import FORMAT_VERSION, migrated
 from gwm.io import storage
+from gwm_model import provenance
 from gwm_model.detector.objects import Category
 from gwm_model.image_io.estimated_range import EstimatedRange
 
@@ -23,7 +24,7 @@ Kind = Literal["flow", "masks", "model"]
 Naming = Literal["full", "stem"]
 """The naming scheme of user-facing files: `full` as in `names.file_url`, and `stem` without the image's suffix."""
 
-MASK_METHOD = 9
+MASK_METHOD = 10
 """The version of the masking method, stored in shard metadata and dataset.json. It rises when the masks of the same
 model and options change, so that a rerun can warn that its output mixes two methods."""
 OWN_NETWORK_KEY = "flow_network_sha256"
@@ -80,6 +81,8 @@ class DatasetRecord:
     """The first run's `images` or `videos`."""
     value_range: tuple[float, ...] = ()
     flow_gaps: tuple[int, ...] = ()
+    rests_on: provenance.RestsOn = frozenset()
+    """The pretrained weights behind masks. For a model, those that were known when its training began."""
 
     @property
     def is_closed(self) -> bool:
@@ -149,7 +152,11 @@ def closed_error(url: str, option: str = "") -> GwmError:
 
 
 def encode_record(
-    kind: Kind, values: Mapping[str, Scalar], root: str, kept_types: Sequence[tuple[str, str]] = ()
+    kind: Kind,
+    values: Mapping[str, Scalar],
+    root: str,
+    kept_types: Sequence[tuple[str, str]] = (),
+    rests_on: Collection[str] = (),
 ) -> bytes:
     """Returns the content of dataset.json for a new output."""
     content: dict[str, object] = {
@@ -161,6 +168,8 @@ def encode_record(
     }
     if kind != "model":
         content["shared"] = False
+    if kind != "flow":
+        content[provenance.KEY] = sorted(rests_on)
     if kind == "masks":
         content["method"] = MASK_METHOD
     if kind == "masks" and kept_types:
@@ -192,7 +201,21 @@ def parse_record(encoded: bytes, output: str) -> DatasetRecord:
         inputs=_absolute_inputs(str(values.get("images") or values.get("videos") or ""), root),
         value_range=_value_range(values),
         flow_gaps=tuple(map(int, json.loads(values.get("estimate_flow.gaps", "[]")))),
+        rests_on=_rests_on(found),
     )
+
+
+def _rests_on(content: Mapping[str, Any]) -> provenance.RestsOn:
+    """Returns an output's pretrained weights. Before 0.3.0, all but a head from scratch used those that gwm shipped."""
+    if (recorded := provenance.recorded_in(content)) is not None:
+        return recorded
+    values = content["config"]
+    names = {provenance.UNRECORDED}
+    if values.get("segmenter.architecture") not in ("maskformer", "unet"):
+        names.add(provenance.FORMER_BUILTIN)
+    if values.get("refine.method") == "sam2":
+        names.add(provenance.SAM2)
+    return frozenset(names)
 
 
 def _value_range(values: Mapping[str, Any]) -> tuple[float, ...]:

@@ -18,7 +18,7 @@ from gwm.common.console import REFUSED, say_once, split_mark
 from gwm.config import DecodeLimits
 from gwm.inputs.clip_lists import clips_of
 from gwm.inputs.columns import KEY, hash_of, kept, plain
-from gwm.inputs.files import READ_AT_ONCE, is_doubtful, is_nameless, with_kinds
+from gwm.inputs.file_kinds import READ_AT_ONCE, is_doubtful, is_nameless, with_kinds
 from gwm.inputs.headings import cells_named
 from gwm.inputs.kinds import (
     ARCHIVE_SUFFIXES,

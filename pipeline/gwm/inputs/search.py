@@ -15,7 +15,8 @@ from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
 from gwm.inputs import clip_lists
 from gwm.inputs.columns import KEY
-from gwm.inputs.files import is_nameless, is_there, kinds_of, present, with_kinds
+from gwm.inputs.file_kinds import is_nameless, kinds_of, with_kinds
+from gwm.inputs.files import is_there, present
 from gwm.inputs.frame_names import are_counted, are_one_sequence, frames_among, pattern_of, shapes_of
 from gwm.inputs.image_files import are_unlike, look_at_image
 from gwm.inputs.kinds import (

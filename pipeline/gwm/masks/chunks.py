@@ -11,8 +11,8 @@ import numpy as np
 import numpy.typing as npt
 
 from gwm.formats.camera_networks import CameraNetwork
-from gwm.formats.flow_reader import VideoFlow
 from gwm.formats.masks import MaskRow
+from gwm.formats.video_flow import VideoFlow
 from gwm.inputs.kinds import Source
 from gwm.masks.embeddings import Embeddings
 from gwm.media.ffmpeg.clock import Clock

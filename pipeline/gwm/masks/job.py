@@ -4,7 +4,7 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
-from typing import Any
+from typing import Any, cast
 
 from gwm.common.console import Progress, say_once
 from gwm.common.fingerprint import WORK_SIZES, Scalar
@@ -14,10 +14,12 @@ from gwm.engine.job import Job
 from gwm.engine.job_run import JobRun
 from gwm.engine.resolve import check_job_precision, for_workers, resolve
 from gwm.engine.stage import Stage
+from gwm.formats.dataset import Dataset
 from gwm.formats.flow_reader import open_flow_dataset
 from gwm.formats.model import Model, model_description, refinement_for
+from gwm.formats.provenance import flow_rests_on, predictions_rest_on
 from gwm.formats.record import DatasetRecord, read_record
-from gwm.inputs.files import READ_AT_ONCE
+from gwm.inputs.file_kinds import READ_AT_ONCE
 from gwm.io import storage
 from gwm.masks.chunks import DrawOverlay
 from gwm.masks.image_files import FileWriter, WriteLostFiles
@@ -27,6 +29,7 @@ from gwm.masks.segment_images import RefineMasks, SegmentImages
 from gwm.masks.write_mask_shard import WriteMaskShard
 from gwm.resume.lost_files import lost_files
 from gwm.resume.to_do import JobInputs
+from gwm_model import provenance
 from gwm_model.config import RefineConfig
 
 SLOW_JOB_S = 300.0
@@ -94,6 +97,21 @@ def _head_values(
         if config.write_objects and model.classes:
             values["model_classes"] = json.dumps(model.classes)
     return {key: value for key, value in values.items() if value}
+
+
+def masks_rest_on(job: Job[SegmentConfig]) -> provenance.RestsOn:
+    """Returns the pretrained weights behind a job's masks: its model's, and those that merge and refine its regions."""
+    config = job.config
+    model = cast("Model", job.model)
+    names = predictions_rest_on(model)
+    if config.refine.method == "sam2":
+        names |= {provenance.SAM2}
+    if config.merge.features == "backbone" and model.needs_anchors:
+        merger = config.merge.backbone
+        names |= provenance.of_backbone(merger.name, is_published=merger.weights == "pretrained")
+    if config.flow is not None:
+        names |= flow_rests_on([Dataset.read(config.flow, kind="flow")])
+    return names
 
 
 def begins_with_video(images: JobInputs) -> bool:

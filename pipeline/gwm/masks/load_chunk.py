@@ -19,8 +19,8 @@ from gwm.engine.job import Job
 from gwm.engine.planning import clip_spans
 from gwm.engine.stage import Stage
 from gwm.formats.camera_networks import distilled_input_px
-from gwm.formats.flow_reader import read_video_flow
 from gwm.formats.manifest import input_versions
+from gwm.formats.video_flow import read_video_flow
 from gwm.inputs.checksums import UNKNOWN, checksum, checksum_of_bytes
 from gwm.inputs.files import InputAwayError, is_bucket_object, read_if_small
 from gwm.inputs.kinds import MISSING, Source, is_web, member_at

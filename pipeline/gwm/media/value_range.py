@@ -11,7 +11,8 @@ import numpy as np
 
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
-from gwm.inputs.files import READ_AT_ONCE, open_input
+from gwm.inputs.file_kinds import READ_AT_ONCE
+from gwm.inputs.files import open_input
 from gwm.inputs.image_files import image_bytes, max_pixels_here, tiff_axes_here
 from gwm.inputs.kinds import Source, is_web, member_at, suffix_of
 from gwm.inputs.sandbox import each_sandboxed, sandboxed

@@ -11,8 +11,8 @@ from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
 from gwm.engine.executor import Executor
 from gwm.engine.stage import Stage
-from gwm.formats.flow_reader import read_video_flow
 from gwm.formats.rle import decode_mask, run_lengths
+from gwm.formats.video_flow import read_video_flow
 from gwm.inputs.sandbox import sandboxed
 from gwm.labels.mask_files import read_truth
 from gwm.media.frames import FrameList, channels_last

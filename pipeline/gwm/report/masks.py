@@ -41,6 +41,12 @@ MAX_LINKS = 200
 NUM_TO_LABEL, NUM_TO_CORRECT = 15, 5
 TO_CORRECT = "to_correct.txt"
 """The file that lists the images whose objects are worth correcting, for `gwm export`."""
+LEAD = (
+    "Each mask is predicted from a single image or frame. If there are more masks than samples, half of the "
+    "samples are spread evenly over all inputs, and the others are the least confident masks near them; for "
+    "large videos, the preceding keyframes are shown. Sharpness (the column quality) measures how confident "
+    "a mask is, and is 0 for an empty mask. It does not tell whether the object is the right one. "
+)
 RANKED_BY = "sharpness"
 """The report's name for the column `quality`."""
 
@@ -119,14 +125,7 @@ def _segment_report(
     capabilities = job.model.capabilities if job.model else None
     report = Report(
         title="Masks",
-        lead=(
-            "Each mask is predicted from a single image or frame. If there are more masks than samples, half of the "
-            "samples are spread evenly over all inputs, and the others are the least confident masks near them; for "
-            "large videos, the preceding keyframes are shown. Sharpness (the column quality) measures how confident "
-            "a mask is, and is 0 for an empty mask. It does not tell whether the object is the right one. "
-        )
-        + _about_merging(merging, config)
-        + _about_labels(summary, capabilities),
+        lead=LEAD + _about_merging(merging, config) + _about_labels(summary, capabilities),
         facts={
             "images": config.images,
             "model": str(config.model),
@@ -137,6 +136,7 @@ def _segment_report(
         },
         samples=draw_samples(samples, config.decode, config.flow, executor=executor.local_if(are_frames)),
         warning=summary.get("warning", ""),
+        rests_on=summary.get("rests_on", {}),
         ranked_by=RANKED_BY,
         legend=legend,
         can_fit_examples=capabilities is None or capabilities.is_trainable,

@@ -121,6 +121,8 @@ class Report:
     warning: str = ""
     blocks: Sequence[Block] = ()
     facts: Mapping[str, str] = field(default_factory=dict)
+    rests_on: Mapping[str, str] = field(default_factory=dict)
+    """The terms of the pretrained weights behind the model or the masks, by their names."""
     headline: tuple[str, str] | None = None
     """The report's headline figure and its caption."""
     samples: Sequence[Sample] = ()

@@ -83,6 +83,7 @@ def write_training_report(
             "built-in model on scenes that it was not trained on.",
             headline=_headline(gain) if gain else None,
             warning=summary.get("warning", ""),
+            rests_on=summary.get("rests_on", {}),
             blocks=[*_blocks(config, summary, comparison, history, samples)],
             facts={"flow": config.flow, "frames": f"{summary['frames']:,}", "steps": f"{summary['steps']:,}"},
         )

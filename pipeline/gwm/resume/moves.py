@@ -21,7 +21,8 @@ from gwm.formats.input_lists import LISTS_FOLDER, is_stored_list
 from gwm.formats.manifest import ShardEntry
 from gwm.formats.record import INPUTS, DatasetRecord, read_record, update_record
 from gwm.inputs.checksums import UNKNOWN, checksum
-from gwm.inputs.files import READ_AT_ONCE, present, with_size
+from gwm.inputs.file_kinds import READ_AT_ONCE
+from gwm.inputs.files import present, with_size
 from gwm.inputs.kinds import Source, is_web
 from gwm.inputs.legacy_names import input_url
 from gwm.inputs.search import input_root

@@ -1,6 +1,5 @@
 """Finds a job's remaining work: its inputs, listed once, minus those that earlier runs finished or quarantined."""
 
-import math
 import posixpath
 import sys
 from collections import Counter
@@ -22,14 +21,13 @@ from gwm.formats.repeats import surplus_shards
 from gwm.formats.side_files import SideFiles
 from gwm.inputs.columns import TEXT, columns_of_partitions, types_of
 from gwm.inputs.files import with_size
-from gwm.inputs.kinds import Kind, Source, is_web
+from gwm.inputs.kinds import Kind, Source
 from gwm.inputs.listed_versions import with_listed_versions
 from gwm.inputs.lists import listed_name
 from gwm.inputs.search import Search, input_root, searched_by
-from gwm.inputs.sources import find_inputs, say_repeated_keys, unpacked
+from gwm.inputs.sources import find_inputs, unpacked
 from gwm.inputs.still_images import Found, StillImages, as_sequence, joined, names_in, sources_in
 from gwm.io import storage
-from gwm.media.runs import WINDOW_CHUNKS
 from gwm.resume.comparison import name_below, was_video
 from gwm.resume.corrections import has_correction
 from gwm.resume.missing import JobScope
@@ -38,6 +36,7 @@ from gwm.resume.parts import PartListing
 from gwm.resume.reconcile import Reconciler
 from gwm.resume.shares import Shares, group_recordings, parse_part, share_budget
 from gwm.resume.units import Input, InputVideo, Outcome
+from gwm.resume.work_items import WorkCollector
 
 Config = PrepareConfig | SegmentConfig
 LOOKED_UP_AT_ONCE = 4096
@@ -46,8 +45,6 @@ MOST_KEPT = 200_000
 """The most sources that are cached in memory. A larger job caches none, because it has to list them again anyway."""
 MOST_KEPT_ROWS = 50_000
 """The most sources from an input list that are cached in memory. Such a list is quick to read again."""
-FETCHED_AHEAD = 512
-"""How many web URLs one worker takes at a time, so that it waits for the slow ones concurrently."""
 NUM_TYPED = 100_000
 """The number of inputs whose values decide the type of a kept column. Listing them takes a few seconds."""
 NUM_INSPECTED = 1000
@@ -383,7 +380,7 @@ class JobInputs:
         reconciler = Reconciler(
             self.config, dataset, manifest, retry=retry, may_delete=tidy, is_dry=self.is_dry
         )
-        collector = _WorkCollector(self.config, reconciler, clips_allowed, checks_keys=tidy)
+        collector = WorkCollector(self.config, reconciler, clips_allowed, checks_keys=tidy)
 
         has_work = False
         for batch in _in_batches(self.found()):
@@ -441,90 +438,3 @@ def _as_listed(video: Source) -> Source:
     # In a folder of frames, a list counts other files too.
     size_bytes = None if video.kind == "frames" else video.size_bytes
     return replace(video, name=name, size_bytes=size_bytes, row_hash=0)
-
-
-class _WorkCollector:
-    """Turns the inputs that need work into items for the workers: single videos and archives, and groups of images."""
-
-    def __init__(
-        self,
-        config: Config,
-        reconciler: Reconciler,
-        clips_allowed: dict[str, int] | None,
-        *,
-        checks_keys: bool,
-    ) -> None:
-        """With `checks_keys`, a masks job warns if its archives repeat each other's keys."""
-        self._reconciler = reconciler
-        self._clips_allowed = clips_allowed
-        self._chunk_images = config.chunk_images if isinstance(config, SegmentConfig) else 1
-        num_web_chunks = min(WINDOW_CHUNKS, max(1, FETCHED_AHEAD // self._chunk_images))
-        self._web_group_size = num_web_chunks * self._chunk_images
-        self._images: list[Sequence[Source]] = []
-        """The pieces of the current group of images."""
-        self._num_lacking = 0
-        """How many more images that group takes."""
-        self._key_check = (
-            _RepeatedKeyCheck(config) if checks_keys and isinstance(config, SegmentConfig) else None
-        )
-
-    def add(self, batch: Sequence[Source]) -> Iterator[Input]:
-        """Reconciles inputs with their earlier results, and yields each item of work as soon as it is complete."""
-        if isinstance(batch, StillImages):
-            yield from self._add_to_groups(self._reconciler.reconcile_stills(batch))
-            return
-        for source in self._reconciler.reconcile_unchanged_images(batch):
-            recorded = self._reconciler.finished.as_recorded(source)
-            if recorded.kind == "image":
-                yield from self._add_to_groups([source] if self._reconciler.reconcile_image(recorded) else [])
-                continue
-            max_units = None if self._clips_allowed is None else self._clips_allowed.get(source.name, 0)
-            work = self._reconciler.reconcile_video(recorded, max_units)
-            if self._key_check and source.kind == "archive":
-                self._key_check.add(source, is_new=work is not None and not work.begun)
-            if work is not None:
-                yield work
-
-    @property
-    def has_images(self) -> bool:
-        """Whether some images wait for their group to fill."""
-        return bool(self._images)
-
-    def _add_to_groups(self, images: Sequence[Source]) -> Iterator[Input]:
-        """Adds images to the current group and the following ones, and yields those that are full."""
-        start = 0
-        while start < len(images):
-            if not self._images:
-                self._num_lacking = self._web_group_size if is_web(images[start].url) else self._chunk_images
-            piece = images[start : start + self._num_lacking]
-            self._images.append(piece)
-            self._num_lacking -= len(piece)
-            start += len(piece)
-            if not self._num_lacking:
-                yield from self.take_images()
-
-    def take_images(self) -> Iterator[Input]:
-        """Yields the current group of images unless it is empty, and begins a new one."""
-        if self._images:
-            sources, self._images = joined(self._images), []
-            yield Input(sources=sources, num_chunks=math.ceil(len(sources) / self._chunk_images))
-
-
-class _RepeatedKeyCheck:
-    """Compares the keys of a run's first new archive with those of its neighbour, since masks are joined by key."""
-
-    def __init__(self, config: SegmentConfig) -> None:
-        self._limits = config.decode
-        self._is_done = False
-        self._previous: Source | None = None
-        self._is_previous_new = False
-
-    def add(self, archive: Source, *, is_new: bool) -> None:
-        """Takes the listing's next archive. For the first two neighbours with a new one, it warns of shared keys."""
-        if self._is_done:
-            return
-        if self._previous is not None and (is_new or self._is_previous_new):
-            say_repeated_keys(self._previous, archive, self._limits)
-            self._is_done = True
-        self._previous = archive
-        self._is_previous_new = is_new

@@ -26,6 +26,7 @@ from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import ShardEntry, content_digest
 from gwm.formats.model import Model
 from gwm.formats.ownership.layout import OWN_STORE, REPORT
+from gwm.formats.provenance import predictions_rest_on
 from gwm.formats.shard_index import ShardIndex
 from gwm.io import storage
 from gwm.tracking.mlflow_models import FOLDER, SegmenterFiles, find_logged_model, log_segmenter
@@ -33,6 +34,7 @@ from gwm.tracking.mlflow_run import (
     EXPERIMENT_ID_VARIABLE,
     EXPERIMENT_NAME_VARIABLE,
     METRICS_IN_BATCH,
+    RESTS_ON_TAG,
     DatasetUse,
     MetricValue,
     MlflowRun,
@@ -43,6 +45,7 @@ from gwm.tracking.mlflow_run import (
 )
 from gwm.tracking.registered_model import copy_segmenter, tracking_uri
 from gwm_model.errors import first_line
+from gwm_model.provenance import in_one_line
 
 if TYPE_CHECKING:
     from gwm.engine.job import Job
@@ -171,6 +174,8 @@ class MlflowLogger:
     def log_result(self, summary: Mapping[str, Any]) -> None:
         """Tags the run with the warning of a command that has ended, and uploads the reports in its output."""
         self._put(lambda run: run.set_warning(summary.get("warning", "")))
+        if "rests_on" in summary:
+            self.set_tags({RESTS_ON_TAG: in_one_line(summary["rests_on"])})
         self._put(partial(_upload_report, summary["output"], ""))
         if summary["command"] == "segment":  # it may have trained a model
             self._put(partial(_upload_report, summary["output"], "model"))
@@ -232,6 +237,7 @@ class MlflowLogger:
                     step=step,
                     is_new=is_new,
                     warning=warning,
+                    rests_on=in_one_line(predictions_rest_on(Model(url=url, sha256=sha256))),
                 )
                 inform(f"gwm: the model is stored in MLflow as models:/{log_segmenter(run, files)}")
             is_stored.set()

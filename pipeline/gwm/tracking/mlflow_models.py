@@ -21,7 +21,7 @@ from gwm.common.fingerprint import Scalar, flatten
 from gwm.config import SegmentConfig
 from gwm.formats.model import read_classes
 from gwm.media.pictures import encode_png
-from gwm.tracking.mlflow_run import WARNING_TAG, MlflowRun, import_mlflow, tag_value
+from gwm.tracking.mlflow_run import RESTS_ON_TAG, WARNING_TAG, MlflowRun, import_mlflow, tag_value
 from gwm_model.config import CONFIG_FILE
 
 IMAGE = "image"
@@ -87,6 +87,8 @@ class SegmenterFiles:
     """Whether the current run trained the segmenter."""
     warning: str = ""
     """The reasons to doubt the segmenter, if there are any."""
+    rests_on: str = ""
+    """The pretrained weights behind its masks, with their terms."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -112,7 +114,7 @@ def log_segmenter(run: MlflowRun, files: SegmenterFiles) -> str:
     elif WARNING_TAG in run.client.get_logged_model(model_id).tags:
         run.client.delete_logged_model_tag(model_id, WARNING_TAG)
     if files.registered_model is not None:
-        _register(run, model_id, files.registered_model, warning)
+        _register(run, model_id, files.registered_model, warning, tag_value(files.rests_on))
     return model_id
 
 
@@ -166,7 +168,7 @@ def _upload(run: MlflowRun, files: SegmenterFiles) -> str:
 
     client, begun = run.client, _logged_models(run, files.sha256, run.run_id)
     experiment = client.get_run(run.run_id).info.experiment_id
-    tags = {CONTENT_TAG: files.sha256, "gwm.version": version()}
+    tags = {CONTENT_TAG: files.sha256, "gwm.version": version(), RESTS_ON_TAG: tag_value(files.rests_on)}
     model = begun[0] if begun else client.create_logged_model(experiment, "segmenter", run.run_id, tags)
     try:
         with tempfile.TemporaryDirectory(prefix="gwm-") as temporary:
@@ -237,7 +239,7 @@ def _requirement(package: str) -> str:
         return package
 
 
-def _register(run: MlflowRun, model_id: str, name: str, warning: str) -> None:
+def _register(run: MlflowRun, model_id: str, name: str, warning: str, rests_on: str) -> None:
     """Registers a logged model as the newest version of `name`, unless it is already one of its versions.
 
     A new version has its warning from the start, so that no program can take it for one without.
@@ -252,7 +254,7 @@ def _register(run: MlflowRun, model_id: str, name: str, warning: str) -> None:
     versions = client.search_model_versions(f"name = '{name}'")
     known = next((version for version in versions if version.source == source), None)
     if known is None:
-        tags = {WARNING_TAG: warning} if warning else {}
+        tags = {RESTS_ON_TAG: rests_on} | ({WARNING_TAG: warning} if warning else {})
         client.create_model_version(name, source, run_id=run.run_id, tags=tags, model_id=model_id)
     elif warning:
         client.set_model_version_tag(name, known.version, WARNING_TAG, warning)

@@ -25,6 +25,8 @@ PARAMS_IN_BATCH = 100
 DEFAULT_EXPERIMENT = "gwm"
 LATEST = "gwm.latest."
 """MLflow never changes a parameter. So an option that a rerun has changed gets a tag, whose name begins with this."""
+RESTS_ON_TAG = "gwm.rests_on"
+"""The tag of runs, logged models and their versions that has the pretrained weights behind them, with their terms."""
 WARNING_TAG = "gwm.warning"
 """The tag of a run, a logged model and a registered version that has the summary's `warning`, if there is one."""
 EXPERIMENT_NAME_VARIABLE = "MLFLOW_EXPERIMENT_NAME"

@@ -28,9 +28,9 @@ from gwm.formats.flow_reader import (
     open_training_flow,
     steps_for,
 )
-from gwm.formats.migrate import is_of_former_cpu_config
 from gwm.formats.model import Model, write_segmenter
 from gwm.formats.model_folder import has_model
+from gwm.formats.provenance import flow_rests_on
 from gwm.formats.record import DatasetRecord, closed_error, read_record, update_record
 from gwm.io import config_paths, storage
 from gwm.tracking.registered_model import copy_segmenter, is_builtin, is_named, model_folder
@@ -43,6 +43,7 @@ from gwm.training.ranks import Ranks
 from gwm.training.recipe import expects_residual_head, with_auto_options, with_recipe_steps
 from gwm.training.split import VideoSplit, split_videos, with_recordings
 from gwm.training.steps import set_up_training
+from gwm_model import provenance
 from gwm_model.config import CONFIG_FILE
 from gwm_model.networks.segmenter import Segmenter
 from gwm_model.networks.two_region_head import TwoRegionHead
@@ -95,13 +96,12 @@ def begin_training(config: TrainConfig, *, adds_probe: bool = True) -> TrainingP
     segmenter = initial_segmenter(job.config, job.model)
     _keep_or_drop_instance_head(segmenter)
 
+    rests_on = _training_rests_on(segmenter, begun_flow or flow)
+
     if existing is not None:
-        if is_finished and is_of_former_cpu_config(
-            existing.values
-        ):  # that file has changed, and not the command
-            job = replace(job, values=existing.values)
         _continue_output(job, existing, start)
-    job = job.begin()
+    job = job.begin(rests_on=rests_on)
+    segmenter.rests_on = rests_on | job.output.record.rests_on  # an earlier version may have begun it
     flow = begun_flow or flow_of_training(job.output.url, flow)
 
     head = segmenter.residual_head
@@ -126,6 +126,12 @@ def begin_training(config: TrainConfig, *, adds_probe: bool = True) -> TrainingP
         workload=workload,
         is_finished=is_finished,
     )
+
+
+def _training_rests_on(segmenter: Segmenter, flow: FlowDataset) -> provenance.RestsOn:
+    """Returns the pretrained weights of a training's start and of its flow, and those of the labeller if it has one."""
+    names = segmenter.rests_on | flow_rests_on(flow.datasets)
+    return names if segmenter.residual_head is None else names | {provenance.BUILTIN}
 
 
 def _keep_or_drop_instance_head(segmenter: Segmenter) -> None:

@@ -37,6 +37,7 @@ class Phase(NamedTuple):
 
 PHASES = {
     "reduced": Phase("principal components", "frames"),
+    "tried": Phase("trial of a random start", "steps"),
     "prepared": Phase("pseudo-labels", "frames"),
     "outlined": Phase("instance labels", "frames"),
     "instances": Phase("instance head", "per cent"),

@@ -31,8 +31,10 @@ from gwm.training.ranks import Ranks
 from gwm.training.reduction import fit_background, fit_reduction
 from gwm.training.sample_cache import SampleCache, nameless_file
 from gwm.training.split import VideoSplit
+from gwm.training.starts import choose_start
 from gwm.training.steps import StepLoop, Trained, WorkerJob, is_due, mean_of_good
 from gwm.training.validation import Validation, evaluation_mode, regions_of
+from gwm_model import provenance
 from gwm_model.learning.training import (
     GraphedBackpropagation,
     SegmenterLoss,
@@ -93,7 +95,7 @@ class TrainJob(WorkerJob):
 def train_worker(job: TrainJob, ranks: Ranks) -> None:
     """Trains from the newest intact checkpoint to `num_steps`; rank 0 then writes the segmenter to `output`.
 
-    It fits the reduction of features and the gates, and trains the segmenter and any instance head.
+    It fits the reduction of features, chooses a start, fits the gates, and trains the segmenter and its instance head.
     The run also ends, on all ranks at once, when too many batches were bad; the last event's state says so.
     Ctrl-C and SIGTERM set `must_stop`, which ends it after the current step, with a checkpoint.
     """
@@ -101,6 +103,7 @@ def train_worker(job: TrainJob, ranks: Ranks) -> None:
     rank.tell({"state": rank.state, "begins": True})
     try:
         fit_reduction(rank.loader, rank.share, rank.tell)
+        rank.choose_start()
         rank.fit_gate()
     finally:
         rank.loader.label_store.write()
@@ -156,6 +159,17 @@ class Rank(StepLoop):
     def restored_state(self) -> TrainingState:
         """Restores the segmenter and its optimiser; returns the state of their checkpoint, or a fresh one."""
         return self.restore(self.segmenter, self.optimizer)
+
+    def choose_start(self) -> None:
+        """Before the first step, tries random starts for the head, unless it comes from an initial model."""
+
+        def trial(batches: Iterator[TrainBatch]) -> None:
+            optimizer = make_optimizer(self.segmenter, self.config.optimizer)
+            for step, batch in enumerate(batches):
+                self._train_on(batch, step, optimizer)
+
+        if self.job.model is None and self.state.step == 0:
+            choose_start(self.loader, self.share, trial, self.tell)
 
     def fit_gate(self) -> None:
         """Before the first step, fits the default head's principal components, and the k-means centres of its gates."""
@@ -239,21 +253,24 @@ class Rank(StepLoop):
     def update(self, batch: TrainBatch) -> dict[str, float]:
         """Trains the segmenter on one batch; returns its metrics."""
         start_s = time.monotonic()
+        values = self._train_on(batch, self.state.step, self.optimizer)
+        return values | {"step_s": time.monotonic() - start_s, "data_wait_s": start_s - self.idle_since_s}
+
+    def _train_on(self, batch: TrainBatch, step: int, optimizer: torch.optim.Optimizer) -> dict[str, float]:
+        """Takes a step with that step's learning rate and random numbers; returns its metrics."""
         config = self.config
-        step = self.state.step
         learning_rate = learning_rate_at(step, config.num_steps, config.optimizer)
         torch.manual_seed(step_seed(config.seed, step, self.share.rank))
         values = train_step(
             self.module,
-            self.optimizer,
+            optimizer,
             batch,
             learning_rate=learning_rate,
             max_gradient_norm=config.optimizer.max_gradient_norm,
             precision=config.precision,
             backward=self.backward,
         )
-        times = {"step_s": time.monotonic() - start_s, "data_wait_s": start_s - self.idle_since_s}
-        return values | {"learning_rate": learning_rate} | times
+        return values | {"learning_rate": learning_rate}
 
     def after_step(self) -> None:
         """Logs metrics, renders a preview and saves a checkpoint when each is due. All ranks must call it each step."""
@@ -350,6 +367,8 @@ def add_validation_probes(segmenter: Segmenter, split: VideoSplit | None) -> Non
 def publish(segmenter: Segmenter, state: TrainingState, output: str) -> None:
     """Writes the history and the finished segmenter to `output`; segmenter.json comes last and marks it as done."""
     ownership.write_by_product(output, METRICS_FILE, storage.encode_json(state.history))
+    if segmenter.head_settings.labels == "sam2":
+        segmenter.rests_on |= {provenance.SAM2}
     write_segmenter(segmenter, output)
 
 

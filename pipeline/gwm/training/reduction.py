@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 
 import torch
 
-from gwm.training.batches import BatchLoader, Share
+from gwm.training.batches import ALL, BatchLoader, Share
 from gwm.training.log import Event
 from gwm.training.ranks import summed
 from gwm.training.sample_cache import CachedFrame
@@ -50,18 +50,24 @@ def fit_on_all_ranks(reduction: FeatureReduction, moments: torch.Tensor, share: 
 
 
 @torch.no_grad()
-def fit_background(loader: BatchLoader) -> None:
-    """Records in a trained segmenter with a reduction how much of the frames' border each region usually holds."""
+def measure_border(loader: BatchLoader, share: Share) -> tuple[float, ...]:
+    """Returns each region's mean share of the frames' border. All ranks that share the work must call it."""
     segmenter = loader.segmenter
-    if segmenter.reduction is None:
-        return
-    shares = []
+    frame_ids = anchor_positions(loader.flow.num_frames, NUM_FRAMES)
+    sums = torch.zeros(segmenter.config.head_sizes().num_masks, dtype=torch.float64, device=loader.device)
     with evaluation_mode(segmenter):
-        for ids in in_lists(anchor_positions(loader.flow.num_frames, NUM_FRAMES), BATCH_FRAMES):
+        for ids in in_lists(share.part(frame_ids), BATCH_FRAMES):
             for batch in loader.batch(ids).to(loader.device).parts():
                 regions, _ = regions_of(segmenter, batch)
-                shares.append(border_share(regions))
-    segmenter.usual_border = tuple(round(mean, 4) for mean in torch.cat(shares).mean(0).tolist())
+                sums += border_share(regions).sum(0)
+    means = summed(sums, share) / len(frame_ids)
+    return tuple(round(mean, 4) for mean in means.tolist())
+
+
+def fit_background(loader: BatchLoader) -> None:
+    """Records in a trained segmenter with a reduction how much of the frames' border each region usually holds."""
+    if loader.segmenter.reduction is not None:
+        loader.segmenter.usual_border = measure_border(loader, ALL)
 
 
 def divided_background_warning(usual_border: Sequence[float] | None) -> str:

@@ -6,6 +6,7 @@ import re
 import shutil
 from dataclasses import astuple
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -18,12 +19,15 @@ from gwm.config import TrainConfig
 from gwm.extras.demo.scenes import render_scene, write_davis_layout
 from gwm.formats.flow_reader import open_flow_dataset
 from gwm.tracking.mlflow_logger import MlflowLogger
+from gwm.training import starts
+from gwm.training.batches import BatchLoader
+from gwm.training.loop import Rank
 from gwm.training.recipe import with_auto_options, with_recipe_steps
 from gwm_model import load_object_finder, recipe
 from gwm_model.config import CONFIG_FILE, WEIGHTS_FILE
 from gwm_model.download import PAPER_BACKBONES
 from gwm_model.networks.dinov2 import DinoV2
-from gwm_model.networks.segmenter import load_segmenter
+from gwm_model.networks.segmenter import Segmenter, load_segmenter
 from gwm_model.recipe import recipe_for
 from tests.helpers.paths import PROJECT
 
@@ -59,17 +63,20 @@ def small_model(rendered_flow: str, dinov2_weights: str, tmp_path_factory: pytes
 FROM_SCRATCH = "segmenter.architecture=maskformer", "segmenter.num_masks=4", "segmenter.reduced_channels=auto"
 
 
-@pytest.fixture(scope="module")
-def from_scratch(rendered_flow: str, dinov2_weights: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    model = tmp_path_factory.mktemp("scratch") / "model"
-    run("train", rendered_flow, str(model), *SMALL, *FROM_SCRATCH, "num_steps=4")
-    return model
-
-
-def test_the_motion_loss_alone_trains_no_probe_and_the_first_region_is_the_background(
-    small_model: Path,
-) -> None:
+def test_the_config_trains_a_maskformer_from_scratch_on_flow_alone(small_model: Path) -> None:
     segmenter = load_segmenter(small_model)
+    assert (segmenter.config.architecture, segmenter.residual_head) == ("maskformer", None)
+    assert segmenter.rests_on == {"dinov2"}  # the flow is DIS's
+
+
+@pytest.mark.usefixtures("dinov2_weights")
+def test_without_pseudo_labels_the_default_head_trains_no_probe_and_its_first_region_is_the_background(
+    rendered_flow: str, tmp_path: Path
+) -> None:
+    ablation = "objective.pseudo_label_weight=0", "num_steps=4", "tracking.uri=none"
+    with keeping_torch_settings():
+        assert main(["train", rendered_flow, str(tmp_path), *SMALL, *ablation]) == 0
+    segmenter = load_segmenter(tmp_path)
     assert (segmenter.config.architecture, segmenter.object_probe) == ("residual", None)
     assert segmenter.usual_border == (1, 0, 0, 0)
 
@@ -80,9 +87,9 @@ def test_the_loss_falls_between_one_and_zero(small_model: Path) -> None:
 
 
 def test_the_model_knows_its_background_and_one_of_an_earlier_version_does_without(
-    from_scratch: Path, tmp_path: Path
+    small_model: Path, tmp_path: Path
 ) -> None:
-    segmenter = load_segmenter(from_scratch)
+    segmenter = load_segmenter(small_model)
     assert sum(segmenter.usual_border) == pytest.approx(1, abs=1e-3)
     masks = torch.eye(4).repeat_interleave(2, 1).view(1, 4, 8, 1).expand(-1, -1, -1, 8)  # four stripes
     features = torch.eye(128)[:8].T.reshape(1, 128, 8, 1).expand(-1, -1, -1, 8)
@@ -104,14 +111,56 @@ def test_the_model_knows_its_background_and_one_of_an_earlier_version_does_witho
 
 @pytest.mark.parametrize(("usual_border", "warns"), [((0, 0, 0.53, 0.47), True), ((0, 0.1, 0.9, 0), False)])
 def test_a_model_that_has_divided_its_background_is_warned_of(
-    from_scratch: Path, rendered_flow: str, tmp_path: Path, usual_border: tuple[float, ...], warns: bool
+    small_model: Path, rendered_flow: str, tmp_path: Path, usual_border: tuple[float, ...], warns: bool
 ) -> None:
-    model = shutil.copytree(from_scratch, tmp_path / "model")
+    model = shutil.copytree(small_model, tmp_path / "model")
     description = json.loads((model / CONFIG_FILE).read_text())
     (model / CONFIG_FILE).write_text(json.dumps(description | {"usual_border": usual_border}))
-    run("train", rendered_flow, str(model), *SMALL, *FROM_SCRATCH, "num_steps=4")
+    run("train", rendered_flow, str(model), *SMALL)
     summary = json.loads((model / "summary.json").read_text())
     assert ("divided the background" in (summary.get("warning") or "")) == warns
+
+
+@pytest.fixture
+def short_trials(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Three starts of four steps fit into a training of SMALL."""
+    monkeypatch.setattr(starts, "TRIAL_STEPS", 4)
+    monkeypatch.setattr(starts, "MAX_STARTS", 3)
+
+
+@pytest.mark.usefixtures("short_trials")
+def test_the_trial_of_a_good_first_start_changes_nothing(
+    small_model: Path, rendered_flow: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    measure_border = Mock(return_value=(0.0, 0.0, 0.02, 0.98))
+    monkeypatch.setattr(starts, "measure_border", measure_border)
+    run("train", rendered_flow, str(tmp_path), *SMALL)
+    assert measure_border.call_count == 1
+    assert (tmp_path / WEIGHTS_FILE).read_bytes() == (small_model / WEIGHTS_FILE).read_bytes()
+
+
+@pytest.mark.usefixtures("short_trials", "dinov2_weights")
+@pytest.mark.parametrize("background_shares", [(0.6, 0.96), (0.6, 0.9, 0.7)])
+def test_a_training_repeats_the_trial_that_divided_the_background_least(
+    rendered_flow: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, background_shares: tuple[float, ...]
+) -> None:
+    tried: list[torch.Tensor] = []
+    trained: list[torch.Tensor] = []
+
+    def weights(segmenter: Segmenter) -> torch.Tensor:
+        return torch.cat([parameter.detach().flatten() for parameter in segmenter.head.parameters()])
+
+    def measure_border(loader: BatchLoader, _: object) -> tuple[float, ...]:
+        background_share = background_shares[len(tried)]
+        tried.append(weights(loader.segmenter))
+        return background_share, 1 - background_share, 0, 0
+
+    monkeypatch.setattr(starts, "measure_border", measure_border)
+    monkeypatch.setattr(Rank, "after_step", lambda rank: trained.append(weights(rank.segmenter)))
+    run("train", rendered_flow, str(tmp_path), *SMALL, "num_steps=12")
+    after_as_many_steps = trained[starts.TRIAL_STEPS - 1]
+    assert len(tried) == len(background_shares)
+    assert [number for number, each in enumerate(tried) if torch.equal(each, after_as_many_steps)] == [1]
 
 
 @pytest.mark.parametrize(
@@ -155,7 +204,7 @@ def test_a_resumed_training_with_a_small_cache_says_so_and_gives_the_same_model(
     shutil.copytree(small_model, tmp_path, dirs_exist_ok=True)
     for file in (*tmp_path.glob("segmenter.*"), max(tmp_path.glob("training/step_*"))):
         file.unlink()
-    run("train", rendered_flow, str(tmp_path), *SMALL, "cache.max_bytes=400000")
+    run("train", rendered_flow, str(tmp_path), *SMALL, "cache.max_bytes=50000")
     messages = capsys.readouterr().err
     assert "resumes from step 20" in messages
     assert messages.count("the feature cache has room for 7 of the") == 1
@@ -168,13 +217,13 @@ def test_each_frame_passes_the_backbone_once(
 ) -> None:
     write_davis_layout(tmp_path / "davis", {"scene": render_scene(0, num_frames=8)})
     batch_sizes = []
-    forward = DinoV2.forward
+    keys = DinoV2.keys
 
     def counted(network: DinoV2, images: torch.Tensor, blocks: tuple[int, ...]) -> list[torch.Tensor]:
         batch_sizes.append(len(images))
-        return forward(network, images, blocks)
+        return keys(network, images, blocks)
 
-    monkeypatch.setattr(DinoV2, "forward", counted)
+    monkeypatch.setattr(DinoV2, "keys", counted)
     monkeypatch.setattr(
         "gwm.extras.recordings.check.motion_agreements", lambda *_: []
     )  # it labels a frame anew
@@ -196,7 +245,7 @@ def test_segment_says_how_it_merged_and_shows_the_regions(
     assert summary["merging"] == {
         "method": "normalised cut",
         "regions": 4,
-        "features": "tokens of vit_small_patch14_dinov2.lvd142m",
+        "features": "keys of vit_small_patch14_dinov2.lvd142m",
         "affinity": "patches",
     }
     assert tags["gwm.merging.method"] == "normalised cut"

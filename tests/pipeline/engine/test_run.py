@@ -165,7 +165,7 @@ def test_an_error_of_a_command_keeps_its_own_cause(tmp_path: Path, monkeypatch: 
         raise ImportError("no library") from OSError("no room")
 
     config = AdaptConfig(images="in", output=str(tmp_path))
-    job = SimpleNamespace(config=config, output=SimpleNamespace(url=config.output))
+    job = SimpleNamespace(command="adapt", config=config, output=SimpleNamespace(url=config.output))
     with pytest.raises(ImportError) as of_run, open_run(job, SharedOptions.of(config), Workload.of(())):
         fail()
     monkeypatch.setattr(Executor, "run", fail)

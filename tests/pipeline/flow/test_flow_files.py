@@ -196,7 +196,7 @@ def test_a_rerun_reads_the_clips_of_changed_files_again(
     (files / "bear/00003.flo").unlink()
     assert describe(config)["inputs"]["left"] == 0
     assert run()[:2] == (0, 0)
-    assert stages.table(config).equals(table)
+    assert stages.table(config).drop_columns("pts_s").equals(table.drop_columns("pts_s"))  # these are all NaN
 
 
 @pytest.mark.usefixtures("without_ray")

@@ -70,12 +70,9 @@ def test_an_output_of_a_later_version_is_refused(tmp_path: Path) -> None:
         check_kind("prepare", rewritten(LATEST / "flow", tmp_path, schema_version=migrate.FORMAT_VERSION + 1))
 
 
-def test_of_the_replaced_heads_only_unfinished_trainings_are_closed() -> None:
+def test_of_the_replaced_head_only_unfinished_trainings_are_closed() -> None:
     names = ("model", "killed-model", "paper", "killed-paper", "learned/model")
-    assert [name for name in names if read_record(str(LATEST / name)).is_closed] == [
-        "killed-model",
-        "killed-paper",
-    ]
+    assert [name for name in names if read_record(str(LATEST / name)).is_closed] == ["killed-model"]
 
 
 @pytest.mark.parametrize("fault", ["no checkpoint", "no backbone"])

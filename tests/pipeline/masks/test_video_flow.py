@@ -10,8 +10,9 @@ import pytest
 
 from gwm.common.errors import GwmError, UnitError
 from gwm.extras.demo.scenes import render_scene
-from gwm.formats.flow_reader import FrameReader, open_flow_dataset, read_video_flow
+from gwm.formats.flow_reader import FrameReader, open_flow_dataset
 from gwm.formats.rle import decode_mask
+from gwm.formats.video_flow import read_video_flow
 from gwm.masks.load_chunk import LoadChunk
 from gwm.masks.segment_images import SegmentImages
 from gwm_model.config import RefineConfig

@@ -13,8 +13,9 @@ import pytest
 from gwm.cli.main import main
 from gwm.config import DecodeConfig
 from gwm.extras.demo.scenes import render_scene, write_video
-from gwm.formats.flow_reader import FrameReader, open_flow_dataset, read_video_flow
+from gwm.formats.flow_reader import FrameReader, open_flow_dataset
 from gwm.formats.flow_record import BACKGROUND, NEARBY
+from gwm.formats.video_flow import read_video_flow
 from gwm.resume.budget import FramesOfClips, levelled, passes
 from gwm.resume.verify import verify
 from gwm_model.flow.stillness import is_motionless

@@ -148,6 +148,7 @@ def test_sam_teaches_a_crowd_and_a_rerun_keeps_to_its_labels(
     monkeypatch.setattr(instances, "ROUNDS", replace(instances.ROUNDS, min_sam_objects=4))
     summary = run("whole", DiscSam())
     assert summary["instances"]["labels"] == "sam2"
+    assert "sam2" in summary["rests_on"]
     assert "learns from the objects that SAM 2 outlines" in capsys.readouterr().err
     assert "disagrees with its labels" in summary["warning"]  # after four steps
     assert ': instance labels"' in (tmp_path / "whole/report.html").read_text()

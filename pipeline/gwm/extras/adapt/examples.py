@@ -37,9 +37,10 @@ from gwm.labels.truth.files import UNNAMED
 from gwm.labels.truth.objects import ImageObjects, ObjectTruth, cropped_objects
 from gwm.labels.truth.pairing import ROBOFLOW, Pairing
 from gwm.labels.truth.pictures import SAME_VIEW, Picture, image_at, likeness
+from gwm_model import provenance
 from gwm_model.config import InferencePrecision, Supervision
 from gwm_model.detector.examples import Expectation, fit_to_boxes, outliner_for
-from gwm_model.detector.labels.boxes import BoxExample
+from gwm_model.detector.labels.boxes import BoxExample, to_outline
 from gwm_model.detector.network import InstanceHead
 from gwm_model.extras.adapt.examples import Example, ExampleLearner
 from gwm_model.images import as_pixels, encode_image
@@ -77,6 +78,10 @@ class BoxedExamples(NamedTuple):
         """Returns the examples' class name, or None unless all their objects are of one class that has a name."""
         name, *others = self.truth.counts
         return None if others or name == UNNAMED or name.isdecimal() else name
+
+    def rests_on(self) -> provenance.RestsOn:
+        """Returns SAM 2's entry in a model's list of pretrained weights, if it has to outline any of the boxes."""
+        return frozenset({provenance.SAM2} if any(map(to_outline, self.images)) else ())
 
     def names_by_identity(self) -> dict[str, str]:
         """Returns the `example_images` of a model that has learned from these examples."""
@@ -232,6 +237,7 @@ def fit_instance_head(
         progress.ended("")
     fitted = deepcopy(start).eval()
     fitted.instance_head = head
+    fitted.rests_on |= examples.rests_on()
     fitted.class_name = examples.class_name()
     fitted.example_images = examples.names_by_identity()
     fitted.class_id = chosen_class_id(examples.truth, job.config.classes)

@@ -282,6 +282,7 @@ def with_fresh_head(taught: Segmenter, config: SegmenterConfig) -> Segmenter:
     if prior is not None and segmenter.residual_head is not None:
         segmenter.residual_head.prior.load_state_dict(prior.state_dict())
     segmenter.backbone, segmenter.config = taught.backbone, config
+    segmenter.rests_on = taught.rests_on
     return segmenter.with_linear_probe(cast("LinearProbe", taught.head))
 
 

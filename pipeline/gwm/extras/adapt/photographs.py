@@ -14,6 +14,7 @@ from gwm.formats import ownership
 from gwm.formats.model import Model, fresh_segmenter, write_segmenter, write_typical
 from gwm.inputs.kinds import Source
 from gwm.io import storage
+from gwm_model import provenance
 from gwm_model.extras.adapt.examples import typical_images
 from gwm_model.extras.adapt.still_image_probe import (
     agreement,
@@ -68,6 +69,8 @@ def learn_from_photographs(
     maps = zip(*(torch.split(each, channels) for each in features), strict=True)
     compared, best = choose_map([*maps], [*zip(*pseudo_labels, strict=True)])
     general = general_probe(segmenter.backbone) if config.segmenter.uses_general_model else None
+    if general is not None:
+        segmenter.rests_on |= {provenance.BUILTIN}
     if general is not None and not has_learned:
         best = confirmed_by(general, features, best)
     pictures = [each.picture for each in seen]

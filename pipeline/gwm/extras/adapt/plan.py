@@ -29,7 +29,7 @@ from gwm.formats.model import (
 )
 from gwm.formats.model_folder import has_model
 from gwm.formats.record import DatasetRecord, read_record
-from gwm.inputs.files import READ_AT_ONCE
+from gwm.inputs.file_kinds import READ_AT_ONCE
 from gwm.inputs.kinds import Source
 from gwm.inputs.recordings import recording_of
 from gwm.inputs.repeats import is_repeat

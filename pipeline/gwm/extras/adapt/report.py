@@ -21,6 +21,7 @@ from gwm.report.draw import SIDE_PX
 from gwm.report.page import NAME, Report, Sample, write_report
 from gwm_model import ObjectFinder, Segmenter
 from gwm_model.images import Image, anchor_positions
+from gwm_model.provenance import with_terms
 
 FRAMES_OF_A_VIDEO = 4
 """The report samples at least this many frames of a video, because they decide together what its object is."""
@@ -63,6 +64,7 @@ def write_adaptation_report(
         samples=[
             sample for source in chosen for sample in _samples(source, finders, num_frames, config.decode)
         ],
+        rests_on=with_terms(learned.rests_on),
         warning=validation.get("warning", ""),
         losses=read_losses(training) if storage.exists(training) else None,
     )

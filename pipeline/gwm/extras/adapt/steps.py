@@ -28,6 +28,7 @@ from gwm.formats.model import FALLBACK_MARK, Model, builtin_segmenter, describe_
 from gwm.formats.record import update_record
 from gwm.formats.validation import read_validation, write_validation
 from gwm_model.networks.segmenter import Segmenter
+from gwm_model.provenance import with_terms
 
 HEAD_LOST = (
     "The adapted model could not keep the instance head, so its objects are the connected components of its masks: "
@@ -81,6 +82,7 @@ def learn(
         learned = step(run, plan, learned)
 
     url, segmenter, num_photographs = job.output.url, learned.segmenter, len(plan.photographs)
+    segmenter.rests_on |= job.output.record.rests_on  # an earlier version may have begun it
     if job.model is not None and job.model.finds_instances and not segmenter.finds_instances:
         say(f"gwm: {HEAD_LOST}")
         found = read_validation(url)
@@ -100,6 +102,7 @@ def learn(
         videos=len(plan.videos),
         measured=learned.measured,
         backbone=describe_backbone(segmenter),
+        rests_on=with_terms(segmenter.rests_on),
         **validation,
         **stored,
     )

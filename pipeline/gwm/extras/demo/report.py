@@ -66,6 +66,7 @@ def write_results(
         headline=(f"{100 * scores['j_mean']:.1f}", "mean J of the videos, per cent") if scores else None,
         blocks=[*pictures, runs],
         facts={**facts, "merging": ", ".join(_merging(summaries["segment"]["merging"]))},
+        rests_on=summaries["segment"]["rests_on"],
         losses=read_losses(below(MODEL)),
         failures=quarantined_units(flow) + quarantined_units(masks),
         num_failures=total_units(summaries)["quarantined"],

@@ -8,6 +8,7 @@
 
 import time
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 from gwm.common.console import Progress, inform, say, without_secrets
@@ -57,15 +58,15 @@ from gwm.extras.distill.training_set import pyramid_for
 from gwm.extras.distill.validation import ValidationBoxes
 from gwm.formats import ownership
 from gwm.formats.checkpoints import TrainingState
+from gwm.formats.dataset import Dataset
 from gwm.formats.model import LABELLED, Model, read_labelled, write_segmenter
+from gwm.formats.provenance import DISTILLATION_FILE, model_rests_on, predictions_rest_on
 from gwm.formats.validation import read_validation
 from gwm.io import storage
 from gwm.training.loop import METRICS_FILE
 from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.compact.network import CompactNetwork
-
-RECORD = "distillation.json"
-"""The part of the summary that a rerun cannot compute again."""
+from gwm_model.provenance import with_terms
 
 
 class _Trained(NamedTuple):
@@ -73,7 +74,7 @@ class _Trained(NamedTuple):
     sample: LabelledSample
     state: TrainingState
     record: dict[str, Any]
-    """The fields of RECORD that say what the detector has learned from."""
+    """The fields of DISTILLATION_FILE that say what the detector has learned from."""
 
 
 @marks_output
@@ -108,6 +109,7 @@ def distill(config: DistillConfig) -> dict[str, Any]:
             plan.job,
             counts={"done" if training else "skipped": 1},
             seconds={"total": time.monotonic() - began_s},
+            rests_on=with_terms(model_rests_on(detector)),
             **{**record, **verdict, **stored},
         )
         if config.report.num_samples:
@@ -143,8 +145,13 @@ def _make_detector(run: Run, plan: DistillPlan, training: TrainConfig, network: 
     }
     write_pictures(output, assessment.differences)
     ownership.write_json(output, METRICS_FILE, trained.state.history)
-    ownership.write_json(output, RECORD, record)
-    write_segmenter(assessment.detector, output)
+    ownership.write_json(output, DISTILLATION_FILE, record)
+    rests_on = Dataset.read(output, kind="model").record.rests_on  # an earlier version may have begun it
+    if trained.teacher:
+        rests_on |= predictions_rest_on(trained.teacher)
+    if examples:
+        rests_on |= examples.rests_on()
+    write_segmenter(replace(assessment.detector, rests_on=rests_on), output)
 
 
 def _train_with_teacher(
@@ -198,7 +205,7 @@ def _validated_record(
     run: Run, plan: DistillPlan, detector: Model, validation: ValidationBoxes | None
 ) -> dict[str, Any]:
     """Returns the output's record, after adding the scores on any validation images to it."""
-    url = storage.join(plan.config.output, RECORD)
+    url = storage.join(plan.config.output, DISTILLATION_FILE)
     with parsing(url):
         record = dict(storage.read_json(url))
     if validation:
@@ -208,7 +215,7 @@ def _validated_record(
                 f"The teacher in {record['teacher']} is gone: score the detector alone with gwm evaluate."
             )
         record["validation"] = validation.new_to(detector).score(run, teacher, plan.config.tiles, detector)
-        ownership.write_by_product(plan.config.output, RECORD, storage.encode_json(record))
+        ownership.write_by_product(plan.config.output, DISTILLATION_FILE, storage.encode_json(record))
     return record
 
 

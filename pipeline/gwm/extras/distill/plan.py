@@ -24,7 +24,7 @@ from gwm.formats.model import Model
 from gwm.formats.model_folder import has_model
 from gwm.formats.record import read_record, update_record
 from gwm.formats.validation import FEW_OBJECTS
-from gwm.inputs.files import READ_AT_ONCE
+from gwm.inputs.file_kinds import READ_AT_ONCE
 from gwm.inputs.kinds import Source
 from gwm.io import config_paths, storage
 from gwm.labels.truth.objects import ObjectTruth, check_num_classes

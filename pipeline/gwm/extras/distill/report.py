@@ -198,6 +198,7 @@ def write_distillation_report(output: str, inputs: str, summary: Summary) -> Non
             _differences(output, summary),
         ],
         facts=facts,
+        rests_on=summary.get("rests_on", {}),
         losses=read_losses(output),
     )
     write_report(storage.join(output, NAME), report)

@@ -119,15 +119,7 @@ def evaluate_tracks(config: EvaluateConfig) -> dict[str, Any]:
     The tracks come from an output of `gwm segment` or from MOTChallenge files. A sequence without any scores 0.
     """
     # These need scipy, which is slow to import.
-    from gwm.extras.evaluate.mot_files import (
-        FRAME,
-        counted,
-        find_mot_files,
-        joined_clips,
-        paired,
-        parse_mot,
-        read_mot,
-    )
+    from gwm.extras.evaluate.mot_files import counted, find_mot_files, paired, parse_mot, read_mot
     from gwm.extras.evaluate.track_metrics import SCORES, track_scores
 
     if config.masks is None:
@@ -147,11 +139,8 @@ def evaluate_tracks(config: EvaluateConfig) -> dict[str, Any]:
             f"No sequence of {config.data}, such as {printable(min(truth))}, has the same name as one of "
             f"{config.masks}, such as {printable(names[0])}."
         )
-    if missing := sorted(truth.keys() - pairs):
-        say(
-            f"gwm: {len(missing):,} of {len(truth):,} sequences, such as {printable(missing[0])}, have no tracks in "
-            f"{config.masks}, so their objects count as missed."
-        )
+    missing = sorted(truth.keys() - pairs)
+    _say_without_tracks(missing, len(truth), config.masks)
     job = resolve("evaluate", config, None, layout=LAYOUT, has_network=False)
     workload, rows = Workload.of_images(0), list[dict[str, Any]]()
     num_skipped = 0
@@ -163,17 +152,12 @@ def evaluate_tracks(config: EvaluateConfig) -> dict[str, Any]:
         for name, url in truth.items():
             true, other = read_mot(url), pairs.get(name, "")
             if other in tracks:
-                found = joined_clips(
-                    parse_mot(b"".join(lines).decode(), other) for lines in tracks[other].clips
-                )
-                skipped = [
-                    frame for frame in np.unique(true[:, FRAME]) if tracks[other].skips(int(frame) - 1)
-                ]
+                found = tracks[other].rows(other)
+                asked, skipped = tracks[other].without_skipped(true)
             else:
                 found = read_mot(files[other]) if other in files else parse_mot("", name)
-                skipped = []
-            num_skipped += len(skipped)
-            asked = true[~np.isin(true[:, FRAME], skipped)]
+                asked, skipped = true, 0
+            num_skipped += skipped
             if len(asked) or not skipped:
                 rows.append({"sequence": name, **track_scores(*counted(asked, found))})
             running.progress.advance()
@@ -182,13 +166,17 @@ def evaluate_tracks(config: EvaluateConfig) -> dict[str, Any]:
         means: dict[str, Any] = {name: fmean(row[name] for row in rows) for name in SCORES}
         write_scores(running, pa.Table.from_pylist(rows), means)
         sequences = {row["sequence"]: row["hota"] for row in rows}
+        left_out: dict[str, Any] = {"missing_sequences": missing, "skipped_frames": num_skipped}
         return running.write_summary(
-            {"done": len(rows)},
-            dataset=MOT,
-            **means,
-            sequences=sequences,
-            missing_sequences=missing,
-            skipped_frames=num_skipped,
+            {"done": len(rows)}, dataset=MOT, **means, sequences=sequences, **left_out
+        )
+
+
+def _say_without_tracks(missing: list[str], num_sequences: int, masks: str) -> None:
+    if missing:
+        say(
+            f"gwm: {len(missing):,} of {num_sequences:,} sequences, such as {printable(missing[0])}, have no tracks in "
+            f"{masks}, so their objects count as missed."
         )
 
 
@@ -199,6 +187,19 @@ class _Tracks(NamedTuple):
     """The lines in MOTChallenge's format of each of its clips, or of the whole video."""
     skips: Callable[[int], bool]
     """Whether the job skipped a frame on purpose. Unlike in MOTChallenge, frames count from 0."""
+
+    def rows(self, name: str) -> np.ndarray:
+        """Returns the boxes of all clips as the rows of one MOTChallenge file of this name."""
+        from gwm.extras.evaluate.mot_files import joined_clips, parse_mot  # it needs scipy
+
+        return joined_clips(parse_mot(b"".join(lines).decode(), name) for lines in self.clips)
+
+    def without_skipped(self, true: np.ndarray) -> tuple[np.ndarray, int]:
+        """Returns the true rows of the frames that the job was asked for, and the number of the other frames."""
+        from gwm.extras.evaluate.mot_files import FRAME
+
+        skipped = [frame for frame in np.unique(true[:, FRAME]) if self.skips(int(frame) - 1)]
+        return true[~np.isin(true[:, FRAME], skipped)], len(skipped)
 
 
 def _current_tracks(config: EvaluateConfig) -> dict[str, _Tracks]:

@@ -15,8 +15,8 @@ from gwm.engine.job import Job
 from gwm.extras.evaluate.metrics import Scores, image_scores, jaccard, mask_scores, truth_checks
 from gwm.extras.evaluate.plan import FramesToScore, ScoredFrames
 from gwm.extras.evaluate.score_sequence import ScoreSequence, extremes, sample_of
-from gwm.formats.flow_reader import VideoFlow, read_video_flow
 from gwm.formats.model import open_predictor
+from gwm.formats.video_flow import VideoFlow, read_video_flow
 from gwm.labels.mask_files import read_truth
 from gwm.masks.chunks import LoadedImages
 from gwm.masks.load_chunk import load_frames, load_frames_as_stills, load_stills

@@ -39,6 +39,7 @@ from gwm.extras.export.times import TABLES, write_table
 from gwm.formats.confidences import written_min_confidence
 from gwm.formats.dataset import Dataset
 from gwm.formats.model import Model
+from gwm.formats.provenance import predictions_rest_on
 from gwm.formats.record import read_record
 from gwm.io import storage
 from gwm.resume.moves import with_inputs_nearby
@@ -60,7 +61,7 @@ def write_network(config: ExportConfig) -> Counter[str]:
         )
     try:
         exporter = resolve_name(exporters[config.format])
-        content = exporter(model.predictor, model_fields(model.url, model.sha256))
+        content = exporter(model.predictor, model_fields(model.url, model.sha256, predictions_rest_on(model)))
     except ImportError as error:
         raise GwmError(
             f"format=onnx needs two more packages: pip install onnx onnxscript ({error})."

@@ -31,7 +31,7 @@ import yaml
 from gwm.common.console import split_mark, without_secrets
 from gwm.common.errors import GwmError
 from gwm.config import ExportConfig
-from gwm.extras.export.model_name import model_of_masks
+from gwm.extras.export.model_name import NAME_KEY, SHA256_KEY, model_of_masks
 from gwm.extras.export.objects import (
     converted_images,
     cropped_mask,
@@ -207,7 +207,8 @@ def write_label_studio(config: ExportConfig) -> Counter[str]:
     served_folder = posixpath.dirname(input_root(str(config.images)))
     addresses_of = partial(_label_studio_addresses, inputs, served_folder)
     convert = partial(_label_studio_regions, default_label=single_class_name(config))
-    model_version = " ".join(["gwm", *model_of_masks(config).values()])
+    model = model_of_masks(config)
+    model_version = " ".join(["gwm", *(model[key] for key in (NAME_KEY, SHA256_KEY) if key in model)])
     with open_single_file(config.output) as file:
         file.write(b"[")
         separator = b"\n"

@@ -1,4 +1,4 @@
-"""Names the model behind an export, under the same two keys in every format that has a place for them."""
+"""Names an export's model and its pretrained weights, under the same keys in every format that has a place for them."""
 
 import posixpath
 
@@ -6,21 +6,28 @@ from gwm.common.console import printable
 from gwm.config import ExportConfig
 from gwm.extras.export.shards import mask_dataset
 from gwm.tracking.registered_model import COPIES
+from gwm_model.provenance import RestsOn, in_one_line
 
 NAME_KEY = "gwm_model"
 """The key of `builtin`, of NAME/VERSION in MLflow's registry, or of the name of the model's folder without its path."""
 SHA256_KEY = "gwm_model_sha256"
 """The key of the hash of the model's files, which a logged model has as its tag `gwm.sha256` in MLflow."""
+RESTS_ON_KEY = "gwm_rests_on"
+"""The key of the pretrained weights behind the export, with their terms."""
 
 
-def model_fields(url: str, sha256: str) -> dict[str, str]:
-    """Returns the name and the hash of the model in a folder, as far as they are known."""
+def model_fields(url: str, sha256: str, rests_on: RestsOn) -> dict[str, str]:
+    """Returns the name and the hash of the model in a folder, as far as they are known, and its pretrained weights."""
     _, is_copy, copied_name = url.rpartition(f"/{COPIES}/")
-    fields = {NAME_KEY: copied_name if is_copy else posixpath.basename(url), SHA256_KEY: sha256}
+    fields = {
+        NAME_KEY: copied_name if is_copy else posixpath.basename(url),
+        SHA256_KEY: sha256,
+        RESTS_ON_KEY: in_one_line(rests_on),
+    }
     return {key: printable(value) for key, value in fields.items() if value}
 
 
 def model_of_masks(config: ExportConfig) -> dict[str, str]:
     """Returns the `model_fields` of the model that made the masks."""
     record = mask_dataset(config).record
-    return model_fields(record.text("model") or "", record.text("model_sha256") or "")
+    return model_fields(record.text("model") or "", record.text("model_sha256") or "", record.rests_on)

@@ -173,6 +173,7 @@ def test_the_description_names_the_network_and_one_without_a_name_is_a_resnet(
 
     replace(detector, network=CompactNetwork(len(CLASSES), recipe=RESNET)).save_pretrained(tmp_path)
     del settings["network"]
+    description["rests_on"] = ["imagenet-backbone:resnet18.a1_in1k"]
     (tmp_path / "segmenter.json").write_text(json.dumps(description))
     stored = load_compact_detector(tmp_path)
     assert (stored.network.recipe, stored.separates_classes) == (RESNET, False)

@@ -38,7 +38,7 @@ from gwm_model.detector.compact.network import CompactNetwork
 from gwm_model.detector.compact.recipes import LIGHT
 from gwm_model.detector.compact.scale import Pyramid
 from gwm_model.detector.objects import Category
-from gwm_model.networks.segmenter import general_segmenter
+from gwm_model.networks.segmenter import general_segmenter, load_segmenter
 from tests.helpers.distillation import run, shapes, summary_of, write_shapes
 from tests.helpers.found_objects import objects_of, rows_of, scores_of
 from tests.helpers.guide_blocks import BLOCKS
@@ -88,6 +88,15 @@ def folder(dinov2_weights: str, tmp_path_factory: pytest.TempPathFactory) -> Pat
             folder / "new", folder / "objects", model=folder / "detector", batch_size=1, write_objects=True
         )
     return folder
+
+
+def test_the_detector_and_its_masks_rest_on_its_backbone_and_on_what_its_teacher_did(folder: Path) -> None:
+    of_teacher = {"dinov2", "gwm-builtin", "sam2"}  # SAM 2 is asked to outline the example boxes
+    assert load_segmenter(folder / "detector/teacher").rests_on == of_teacher
+    for output in ("detector", "objects"):
+        names = summary_of(folder / output)["rests_on"].keys()
+        assert names == of_teacher | {"imagenet-backbone:mobilenetv3_large_100.ra_in1k"}
+        assert "offered for non-commercial research" in (folder / output / "report.html").read_text()
 
 
 @pytest.mark.smoke

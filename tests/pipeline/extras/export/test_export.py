@@ -158,7 +158,8 @@ def test_masks_of_an_earlier_version_have_no_quality(tmp_path: Path) -> None:
     row = MaskRow(source="a.jpg", height_px=3, width_px=4, mask_rle=rle, area_fraction=1.0, quality=0.9)
     table = mask_table([row], source="a.jpg", segments=False)
     names = [name.replace("quality", "foreground_score") for name in table.schema.names]
-    masks = written_masks(tmp_path / "masks", table.rename_columns(names))
+    renamed = table.rename_columns(names).replace_schema_metadata(table.schema.metadata)
+    masks = written_masks(tmp_path / "masks", renamed)
     assert exported("png", tmp_path / "png", masks=masks)["images"] == 1
     with pytest.raises(GwmError, match=r"min_quality=0\.5 needs the column quality"):
         exported("png", tmp_path / "none", masks=masks, min_quality=0.5)

@@ -148,9 +148,10 @@ def test_yolo_finds_the_label_of_each_image(tmp_path: Path) -> None:
             corners = np.reshape(shares, (-1, 2)) * SIZE[::-1]
             assert number == 0
             assert np.array_equal(filled([*map(tuple, np.rint(corners))]), mask)
+    model = "gwm_model: m\ngwm_rests_on: no pretrained weights\n"
     assert (
         folder / "data.yaml"
-    ).read_text() == "train: train.txt\nval: val.txt\nnames:\n  0: object\ngwm_model: m\n"
+    ).read_text() == f"train: train.txt\nval: val.txt\nnames:\n  0: object\n{model}"
     train, val = ({*(folder / f"{split}.txt").read_text().splitlines()} for split in ("train", "val"))
     assert train ^ val == {f"./images/{image.name}" for image in images}
 

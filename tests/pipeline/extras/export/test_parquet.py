@@ -105,4 +105,4 @@ def test_exports_name_their_model(tmp_path: Path) -> None:
     ("url", "name"), [("/out/models/builtin", "builtin"), ("s3://secret/run/model", "model")]
 )
 def test_a_models_name_has_no_path(url: str, name: str) -> None:
-    assert model_fields(url, "") == {"gwm_model": name}
+    assert model_fields(url, "", frozenset()) == {"gwm_model": name, "gwm_rests_on": "no pretrained weights"}
