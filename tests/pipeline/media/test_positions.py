@@ -9,7 +9,7 @@ import tifffile
 from gwm.cli.main import main
 from gwm.common.errors import DONE
 from gwm.config import DecodeLimits
-from gwm.inputs import files
+from gwm.inputs import file_kinds
 from gwm.inputs.kinds import Source
 from gwm.inputs.positions import joined_as_begun
 from gwm.inputs.sources import find_images, unpacked
@@ -79,7 +79,7 @@ def test_a_file_that_was_begun_as_one_video_goes_on_so(
     masks = tmp_path / "masks"
     command = ["segment", str(tmp_path / "a.ome.tif"), str(masks), f"model={tiny_model}", "chunk_images=3"]
     with monkeypatch.context() as earlier:
-        earlier.setattr(files, "_has_positions", lambda *_: False)
+        earlier.setattr(file_kinds, "_has_positions", lambda *_: False)
         assert main(command) == DONE
     before = rows(str(masks))
     kept, lost = masks.glob("shards/*.parquet")
