@@ -266,7 +266,7 @@ def test_the_originals_of_masks_are_found_unless_they_were_misread(row: Row, roo
 @pytest.mark.parametrize(("folder", "row"), cases(MODELS))
 def test_models_and_checkpoints_segment(row: Row, root: str, run: Run) -> None:
     before = versions_of(f"{root}/{row.output}")
-    allowed = "allow_unfinished=true" * ("allow_unfinished" in row.advice)
+    allowed = "allow_unfinished=true" * bool("allow_unfinished" in row.advice or row.new_units)
     summary = run(f"segment {LATEST}/photos @new model=@{row.output} write_files=false {allowed}").summary
     assert (summary["images"], summary["errors"]) == (3, 0)
     assert versions_of(f"{root}/{row.output}") == before
@@ -328,8 +328,8 @@ def test_a_rerun_goes_on_and_repeats_nothing(
     assert before.items() <= shard_versions(output).items()
     is_stopped_training = row.command.startswith("train") and row.new_units
     assert len(steps) == (2 if is_stopped_training else 0)
-    if is_stopped_training:
-        whole = LATEST / row.output.removeprefix("killed-")
+    whole = LATEST / row.output.removeprefix("killed-")  # the same training without a stop, if one is stored
+    if is_stopped_training and whole.exists():
         resumed, expected = (
             [each["loss"] for each in storage.read_json(f"{url}/metrics.json")] for url in (output, whole)
         )

@@ -41,7 +41,6 @@ from gwm.tracking.mlflow_logger import MlflowLogger, artifact_location
 from gwm.tracking.mlflow_models import REQUIREMENTS, _requirement
 from gwm.tracking.registered_model import model_folder, with_model_at_hand
 from gwm_model.provenance import in_one_line
-from tests.helpers.distillation import summary_of
 from tests.helpers.paths import TESTS
 
 
@@ -285,7 +284,9 @@ def test_a_trainings_warning_is_printed_and_tags_its_run_its_model_and_its_versi
         model = client.get_logged_model(version.source.removeprefix("models:/"))
         for tags in (version.tags, model.tags, client.get_run(version.run_id).data.tags):
             assert tags.get("gwm.warning") == (warning or None)
-            assert tags["gwm.rests_on"] == in_one_line(summary_of(tmp_path)["rests_on"])
+    for tags in (version.tags, model.tags):  # a U-Net on DIS's flow, which is served with the mask refiner
+        assert tags["gwm.rests_on"] == in_one_line(["gwm-builtin"])
+    assert client.get_run(version.run_id).data.tags["gwm.rests_on"] == "no pretrained weights"
     assert "report.html" in [file.path for file in client.list_artifacts(version.run_id)]
 
 
