@@ -167,7 +167,8 @@ FOLDERS = [
         Row("segment @photos/day1 @siblings model=@model cutouts=true"),
     ], FIRST_MODEL),
     Folder("557ec1a1", "/tmp", [
-        Row(f"train @flow-of-5e @paper-half {PAPER} segmenter.height_px=84 segmenter.width_px=56", 1, tier="slow"),
+        Row(f"train @flow-of-5e @paper-half {PAPER} segmenter.height_px=84 segmenter.width_px=56", tier="slow",
+            advice=f"initial_model=@paper-half {UNFINISHED}"),
     ], {"flow-of-5e": "5e56342/flow"}),
     Folder("3b078746", LATEST_ROOT, [
         Row(f"prepare @videos @flow {CLIPS}", 0),
