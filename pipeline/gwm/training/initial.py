@@ -54,7 +54,7 @@ def _changed_options(requested: SegmenterConfig, *unchanged: SegmenterConfig) ->
     changes = {
         key: value
         for key, value in flatten(requested).items()
-        if all(value != options[key] for options in known)
+        if value != "auto" and all(value != options[key] for options in known)
     }
     changes.pop("backbone.weights", None)  # the model brings its weights
     return changes
