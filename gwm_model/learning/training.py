@@ -4,9 +4,7 @@
 the backbone twice.
 """
 
-import logging
-from collections.abc import Callable, Sequence
-from copy import deepcopy
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 import torch
@@ -14,7 +12,6 @@ from jaxtyping import Float, Shaped
 from torch import Tensor, nn
 
 from gwm_model.config import ObjectiveConfig, OptimizerConfig, Precision
-from gwm_model.errors import first_line
 from gwm_model.learning.objective import training_loss
 from gwm_model.learning.optimisation import (
     RATE_FACTOR,
@@ -57,13 +54,11 @@ POLY_POWER = 0.9
 """The exponent of the `poly` schedule, as in the paper's code."""
 POLY_START = 1e-6
 """The warm-up of `poly` begins with this fraction of the rate."""
-WARMUP_STEPS = 3
-"""Steps before one is recorded as a CUDA graph: in them, libraries create their handles and choose their kernels."""
 
 
 @dataclass(frozen=True, slots=True)
 class TrainBatch:
-    """A batch of frames with their features, flow and pseudo-labels, for one training step."""
+    """Frames of one shape with their features, flow and pseudo-labels, for one training step."""
 
     images: Shaped[Tensor, "B 3 h w"]
     """RGB at the segmenter's input size: in [0, 1], or as bytes until the batch is on its device."""
@@ -78,18 +73,11 @@ class TrainBatch:
     """The labeller's probability of motion in per cent, on the mask grid (see `pseudo_labels.py`)."""
     probe_weights: Float[Tensor, "B P"] | None = None
     """How much each frame counts for each of the head's `validation_probes`."""
-    other_shapes: Sequence["TrainBatch"] = ()
-    """The step's further frames, as one batch for each shape."""
-
-    def parts(self) -> list["TrainBatch"]:
-        """Returns one batch for each shape of frames."""
-        return [self, *self.other_shapes]
 
     def tensors(self) -> list[Tensor]:
         """Returns all tensors of the batch."""
         fields = self.images, self.flow, *self.features, self.pseudo_labels, self.probe_weights
-        others = (tensor for batch in self.other_shapes for tensor in batch.tensors())
-        return [*(tensor for tensor in fields if tensor is not None), *others]
+        return [tensor for tensor in fields if tensor is not None]
 
     def to(self, device: torch.device | str) -> "TrainBatch":
         """Moves the batch to a device; uint8 and float16 data is converted to float32 only after the transfer."""
@@ -101,7 +89,6 @@ class TrainBatch:
             progress=self.progress,
             pseudo_labels=None if self.pseudo_labels is None else self.pseudo_labels.to(device).float(),
             probe_weights=None if self.probe_weights is None else self.probe_weights.to(device),
-            other_shapes=[batch.to(device) for batch in self.other_shapes],
         )
 
 
@@ -114,12 +101,7 @@ class SegmenterLoss(nn.Module):
         self.objective = objective.resolved(is_residual=segmenter.residual_head is not None)
 
     def forward(self, batch: TrainBatch) -> Float[Tensor, ""]:
-        """Returns the batch's training loss, in which frames of all shapes count alike."""
-        parts = batch.parts()
-        num_frames = sum(len(part.images) for part in parts)
-        return torch.stack([len(part.images) / num_frames * self._loss(part) for part in parts]).sum()
-
-    def _loss(self, batch: TrainBatch) -> Float[Tensor, ""]:
+        """Returns the batch's training loss."""
         features = batch.features or self.segmenter.features(batch.images)
         head = self.segmenter.head
         if isinstance(head, ResidualMaskFormer):
@@ -252,69 +234,6 @@ def backpropagate(module: nn.Module, batch: TrainBatch, precision: Precision) ->
 
 
 Backpropagation = Callable[[nn.Module, TrainBatch, Precision], Tensor]
-
-
-class GraphedBackpropagation:
-    """Runs `backpropagate` as a CUDA graph, for training with a single rank on a GPU.
-
-    A step has a thousand kernels. Launching them one by one takes several times as long as running them. The graph is
-    recorded at the first step, and again where self-training begins. If that fails, training continues without it.
-    """
-
-    def __init__(self) -> None:
-        self._recorded: Backpropagation = backpropagate
-        self._self_trains: bool | None = None
-        self._has_failed = False
-
-    def __call__(self, module: nn.Module, batch: TrainBatch, precision: Precision) -> Tensor:
-        """Works like `backpropagate`, but the next call overwrites the loss and the gradients."""
-        self_trains = batch.progress >= SELF_TRAINING_FROM
-        if self_trains != self._self_trains and not self._has_failed:
-            self._self_trains = self_trains
-            self._recorded = backpropagate  # frees the old graph's memory
-            try:
-                self._recorded = recorded(module, batch, precision)
-            except RuntimeError as error:
-                self._has_failed = True
-                logging.getLogger(__name__).warning(
-                    "gwm: training goes on without a CUDA graph: %s", first_line(error)
-                )
-        return self._recorded(module, batch, precision)
-
-
-def recorded(module: nn.Module, batch: TrainBatch, precision: Precision) -> Backpropagation:
-    """Records `backpropagate` as a CUDA graph; returns a function that replays it for batches of this shape only.
-
-    Other shapes run without the graph. Recording changes neither weights nor later random numbers. Other threads, such
-    as the batch loader's, may use the GPU meanwhile. Raises RuntimeError if it fails.
-    """
-    device = batch.images.device
-    graph = torch.cuda.CUDAGraph()
-    static_batch = deepcopy(batch)
-    torch.cuda.synchronize(device)
-    stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
-    with torch.random.fork_rng([device]):
-        with torch.cuda.stream(stream):
-            warmup_copy = deepcopy(module)
-            for _ in range(WARMUP_STEPS):
-                backpropagate(warmup_copy, static_batch, precision)
-        with torch.cuda.graph(graph, stream=stream, capture_error_mode="thread_local"):
-            loss = backpropagate(module, static_batch, precision)
-    gradients = [(parameter, parameter.grad) for parameter in module.parameters()]
-
-    def replay(module: nn.Module, batch: TrainBatch, precision: Precision) -> Tensor:
-        graph_inputs = static_batch.tensors()
-        tensors = batch.tensors()
-        if [tensor.shape for tensor in graph_inputs] != [tensor.shape for tensor in tensors]:
-            return backpropagate(module, batch, precision)
-        for graph_input, tensor in zip(graph_inputs, tensors, strict=True):
-            graph_input.copy_(tensor)
-        graph.replay()
-        for parameter, gradient in gradients:
-            parameter.grad = gradient
-        return loss
-
-    return replay
 
 
 def train_step(

@@ -19,10 +19,10 @@ from common import report, side_by_side
 
 from gwm_model import save_segmenter
 from gwm_model.config import BackboneConfig, ObjectiveConfig, OptimizerConfig, SegmenterConfig
+from gwm_model.learning.cuda_graphs import GraphedBackpropagation
 from gwm_model.learning.pseudo_labels import NO_LABEL, SURE
 from gwm_model.learning.training import (
     Backpropagation,
-    GraphedBackpropagation,
     SegmenterLoss,
     TrainBatch,
     backpropagate,

@@ -76,7 +76,7 @@ def frames_per_s(flow: str) -> float:
     label = FrameLabel(np.zeros(mask_size, np.int8), np.zeros(mask_size, np.bool_))
     stand_ins = {
         "device": torch.device("cuda"),
-        "backbone_pass": lambda pictures: [(torch.zeros(3, *loader.shapes.usual_input), [])] * len(pictures),
+        "backbone_pass": lambda _, sizes: [(torch.zeros(3, *size), []) for size in sizes],
         "frame_ids": lambda size, _: (
             [*range(start, start + size)] if start < NUM_BATCHES * size else [0] * size
             for start in range(0, 2**40, size)

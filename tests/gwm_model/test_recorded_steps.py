@@ -11,8 +11,9 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from gwm_model.config import BackboneConfig, ObjectiveConfig, Precision, SegmenterConfig
+from gwm_model.learning.cuda_graphs import GraphedBackpropagation
 from gwm_model.learning.pseudo_labels import NO_LABEL, SURE
-from gwm_model.learning.training import GraphedBackpropagation, SegmenterLoss, TrainBatch, backpropagate
+from gwm_model.learning.training import SegmenterLoss, TrainBatch, backpropagate
 from gwm_model.networks.segmenter import Segmenter, build_segmenter
 
 VIT = BackboneConfig(name="vit_tiny_patch16_224", weights="none", blocks=(1, 2))

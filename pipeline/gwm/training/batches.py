@@ -7,7 +7,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from types import MappingProxyType
 from typing import TypeVar
 
@@ -22,14 +22,14 @@ from torch.nn import functional as F
 
 from gwm.common.once import Once
 from gwm.config import TrainConfig
-from gwm.formats.flow_reader import FlowDataset, Frame, FrameReader
+from gwm.formats.flow_reader import MAX_STEPS, FlowDataset, Frame, FrameReader
 from gwm.io.listing import in_order
 from gwm.roi import RegionsOfInterest
 from gwm.training.label_store import LabelStore
+from gwm.training.order import batches_of_one_shape
 from gwm.training.pseudo_labels import Cues, PseudoLabels
 from gwm.training.sample_cache import CachedFrame, SampleCache, nameless_file
-from gwm.training.shapes import MAX_SHAPES, FrameShapes, Size
-from gwm_model.bars import WHOLE, Content, find_content
+from gwm.training.shapes import MAX_SHAPES, FrameShapes, ShardShapes, Size, content_to_keep
 from gwm_model.config import InferencePrecision, ObjectiveConfig
 from gwm_model.cores import one_thread_each
 from gwm_model.images import Image, batches_by_key
@@ -96,9 +96,10 @@ class BatchLoader:
         self.cache = cache
         self.device = next(segmenter.parameters()).device
         self.shapes = FrameShapes.of(self.reader, segmenter, config.objective)
+        self.shard_shapes = ShardShapes(self.reader, self.shapes, config.objective)
         self._caches = {self.shapes.usual_mask: cache}
         """The cache for each size of masks. Only that of the usual shape is shared between ranks."""
-        self.backbone_pass = BackbonePass(segmenter, config, self.shapes)
+        self.backbone_pass = BackbonePass(segmenter, config)
         self.label_store = LabelStore(config.output if stores_labels else None)
         of_size = partial(PseudoLabels, self.reader, device=self.device, store=self.label_store)
         self.pseudo_labels = Once[Size, PseudoLabels](of_size, MAX_SHAPES)
@@ -117,7 +118,7 @@ class BatchLoader:
         """Each video's loss weight for each validation probe; see `VideoSplit.probe_weights`."""
 
     def batches(self, batch_size: int, first_step: int, share: Share) -> Generator[TrainBatch]:
-        """Yields batches endlessly from `first_step`; rank r of w takes frames r, r + w, ... of each global batch."""
+        """Yields the batches from `first_step` on; rank r of w takes frames r, r + w, ... of each global batch."""
         readers = ThreadPoolExecutor(num_readers(), thread_name_prefix="reader")
         try:
             batch_ids = self.frame_ids(batch_size, first_step)
@@ -137,7 +138,20 @@ class BatchLoader:
             self._reading.clear()
 
     def frame_ids(self, batch_size: int, first_step: int) -> Iterator[list[int]]:
-        """Yields the frame ids of each global batch from `first_step` on."""
+        """Yields the frame ids of each global batch from `first_step` to the last. A batch has frames of one shape.
+
+        The draws of the whole training, or of MAX_STEPS at a time, are regrouped together.
+        """
+        config = self.config
+        for start in range(first_step - first_step % MAX_STEPS, config.num_steps, MAX_STEPS):
+            drawn = islice(self.drawn_ids(batch_size, start), min(MAX_STEPS, config.num_steps - start))
+            ids = [*chain.from_iterable(drawn)]
+            sizes = self.shard_shapes.input_sizes(ids, num_readers())
+            generator = np.random.default_rng([config.seed, start])
+            yield from batches_of_one_shape(ids, sizes, batch_size, generator)[max(0, first_step - start) :]
+
+    def drawn_ids(self, batch_size: int, first_step: int) -> Iterator[list[int]]:
+        """Yields the frame ids that are drawn for each step from `first_step` on, endlessly and in any shape."""
         by_video = self.config.sampling.frames == "by_video"
         drawn = self.flow.batches(self.config.seed, batch_size, first_step, by_video=by_video)
         if self.flow.is_sampled:
@@ -172,7 +186,7 @@ class BatchLoader:
         if not self._may_need_label(frame, frame_id):
             return frame
         picture, flows = without_bars(frame, self.config)
-        mask_size = self.shapes.mask_size(picture)
+        mask_size = self.shard_shapes.mask_size(frame_id)
         stored_label = self.label_store.get(frame_id, mask_size)  # the store keeps it in memory for the batch
         if stored_label is None and self.device.type != "cpu":
             self._cues[frame_id] = self.pseudo_labels(mask_size).cues(frame_id, picture, flows)
@@ -181,30 +195,26 @@ class BatchLoader:
     def batch(
         self, ids: list[int], step: int = 0, share: Share = ALL, frames: Frames = NO_FRAMES
     ) -> TrainBatch:
-        """Returns one rank's part of the batch of `step`, on the CPU; reads any frame not prefetched in `frames`."""
-        usual, *others = (part for _, part in self.batch_by_shape(ids, step, share, frames))
-        return replace(usual, other_shapes=others)
-
-    def batch_by_shape(
-        self, ids: list[int], step: int = 0, share: Share = ALL, frames: Frames = NO_FRAMES
-    ) -> list[tuple[list[int], TrainBatch]]:
-        """Returns the frames of `batch` as one batch for each shape, with their ids."""
+        """Returns one rank's part of a batch of one shape, on the CPU; reads any frame not prefetched in `frames`."""
         rank_ids = share.part(ids)
         samples = self._load_samples(rank_ids, frames)
-        self._forget_prefetched(rank_ids)
+        return self._stacked(rank_ids, samples, step, slots=share.part(range(len(ids))))
 
-        slots = share.part(range(len(ids)))
-        parts = []
+    def batch_by_shape(self, ids: Sequence[int]) -> list[tuple[list[int], TrainBatch]]:
+        """Returns any frames as one batch for each shape, with their ids."""
+        samples = self._load_samples(ids, NO_FRAMES)
+        batches = []
         for rows in _rows_by_shape([sample.pseudo_label.shape for sample in samples]):
-            part_ids = [rank_ids[row] for row in rows]
-            flows = [self.shown_flow(samples[row], step, slots[row]) for row in rows]
-            parts.append((part_ids, self._stacked(part_ids, [samples[row] for row in rows], flows, step)))
-        return parts
+            batch_ids = [ids[row] for row in rows]
+            batch = self._stacked(batch_ids, [samples[row] for row in rows], step=0, slots=rows)
+            batches.append((batch_ids, batch))
+        return batches
 
     def _stacked(
-        self, ids: Sequence[int], samples: Sequence[CachedFrame], flows: Sequence[np.ndarray], step: int
+        self, ids: Sequence[int], samples: Sequence[CachedFrame], step: int, slots: Sequence[int]
     ) -> TrainBatch:
-        """Stacks samples of one shape into a batch."""
+        """Stacks samples of one shape into a batch; `slots` are their places in the step's global batch."""
+        flows = [self.shown_flow(sample, step, slot) for sample, slot in zip(samples, slots, strict=True)]
         features_by_layer = zip(*(sample.features for sample in samples), strict=True)
         probe_weights = None
         if self.probe_weights is not None:
@@ -229,6 +239,7 @@ class BatchLoader:
         for frame_id in ids:
             cache = caches[frame_id] or self.cache_for(computed[frame_id])
             samples.append(cache.get(frame_id, make=computed.__getitem__))
+        self._forget_prefetched(ids)
         return samples
 
     def _cache_with(self, frame_id: int) -> SampleCache | None:
@@ -285,21 +296,21 @@ class BatchLoader:
         with one_thread_each(self.device) as on_cores:
             return [*on_cores(lambda frame_id: self.sample(read(frame_id), frame_id), ids)]
 
-    def sample(self, frame: Frame, frame_id: int | None = None) -> CachedFrame:
+    def sample(self, frame: Frame, frame_id: int) -> CachedFrame:
         """Turns one frame into a training sample: its resized image and flow, backbone features and pseudo-label."""
         return self.samples([frame], [frame_id])[0]
 
     @torch.no_grad()
-    def samples(self, frames: Sequence[Frame], ids: Sequence[int | None]) -> list[CachedFrame]:
-        """Crops letterboxing, resizes frames and computes their features; frames with an id get a pseudo-label."""
-        contents = [_content_to_keep(frame, self.config) for frame in frames]
+    def samples(self, frames: Sequence[Frame], ids: Sequence[int]) -> list[CachedFrame]:
+        """Crops letterboxing, resizes frames, and computes their features and pseudo-labels."""
+        contents = [content_to_keep(frame.image, self.config.objective) for frame in frames]
         pictures = [content.crop(frame.image) for content, frame in zip(contents, frames, strict=True)]
         samples = []
-        passes = self.backbone_pass(pictures)
+        passes = self.backbone_pass(pictures, [*map(self.shard_shapes.input_size, ids)])
         for frame, frame_id, content, (image, maps) in zip(frames, ids, contents, passes, strict=True):
             stored_flow = content.crop_maps(frame.flow)
             flow, label = self._flow_and_label(frame, frame_id, content.crop(frame.image), stored_flow, maps)
-            roi = None if frame_id is None else self.region_of_interest(frame_id, frame)
+            roi = self.region_of_interest(frame_id, frame)
             if roi is not None:
                 flow, label = _restrict_to_roi(flow, label, roi)
             sample = CachedFrame(
@@ -316,7 +327,7 @@ class BatchLoader:
     def _flow_and_label(
         self,
         frame: Frame,
-        frame_id: int | None,
+        frame_id: int,
         picture: Image,
         stored_flow: np.ndarray,
         maps: Sequence[Tensor],
@@ -325,10 +336,10 @@ class BatchLoader:
 
         `picture` and `stored_flow` are the frame's without letterboxing, and `maps` are its backbone features.
         """
-        mask_size = self.shapes.mask_size(picture)
+        mask_size = self.shard_shapes.mask_size(frame_id)
         flow = flow_for_loss(torch.from_numpy(stored_flow), mask_size, self.config.objective)
         no_label = np.full(mask_size, NO_LABEL, np.int8)
-        if frame_id is None or not self._may_need_label(frame, frame_id):
+        if not self._may_need_label(frame, frame_id):
             return flow, no_label
         if not self._is_label_used(flow[torch.tensor(frame.has_flow)]):
             return flow, no_label
@@ -381,24 +392,22 @@ class BatchLoader:
         is_inside = roi.watched(video, self.reader.source_size(frame_id), (height_px, width_px))
         if is_inside is None:
             return None
-        return _content_to_keep(frame, self.config).crop_maps(is_inside.astype(np.float32))
+        return content_to_keep(frame.image, self.config.objective).crop_maps(is_inside.astype(np.float32))
 
 
 class BackbonePass:
     """Resizes frames to their input size, and passes them through the backbone if that is frozen."""
 
-    def __init__(self, segmenter: Segmenter, config: TrainConfig, shapes: FrameShapes) -> None:
+    def __init__(self, segmenter: Segmenter, config: TrainConfig) -> None:
         self.segmenter = segmenter
-        self.shapes = shapes
         self.device = next(segmenter.parameters()).device
         self.precision: InferencePrecision = config.precision
         if config.int8_features:
             self.precision = inference_precision(segmenter, self.device, config.precision)
 
     @torch.no_grad()
-    def __call__(self, pictures: Sequence[Image]) -> list[tuple[Tensor, list[Tensor]]]:
+    def __call__(self, pictures: Sequence[Image], sizes: Sequence[Size]) -> list[tuple[Tensor, list[Tensor]]]:
         """Returns each resized image [3, h, w], rounded to 0..255, and a frozen backbone's maps as a batch of one."""
-        sizes = [self.shapes.input_size(picture) for picture in pictures]
         backbone = self.segmenter.backbone
         by_row: dict[int, tuple[Tensor, list[Tensor]]] = {}
         for rows in _rows_by_shape(sizes):
@@ -420,13 +429,8 @@ def _rows_by_shape(shapes: Sequence[tuple[int, ...]]) -> Iterator[list[int]]:
 
 def without_bars(frame: Frame, config: TrainConfig) -> tuple[Image, np.ndarray]:
     """Returns a frame's image and its available flows with letterboxing cropped, as input for the labeller."""
-    content = _content_to_keep(frame, config)
+    content = content_to_keep(frame.image, config.objective)
     return content.crop(frame.image), content.crop_maps(frame.flow)[frame.has_flow]
-
-
-def _content_to_keep(frame: Frame, config: TrainConfig) -> Content:
-    """Returns the part of a frame inside any letterboxing; the published objective keeps the whole frame."""
-    return WHOLE if config.objective.is_published else find_content(frame.image)
 
 
 def maps_of_frame(maps: Sequence[Tensor], row: int) -> list[Tensor]:
@@ -455,20 +459,20 @@ def _restrict_to_roi(flow: Tensor, label: np.ndarray, roi: np.ndarray) -> tuple[
 
 
 def drawn_ahead(items: Iterator[T], num_ahead: int) -> Iterator[T]:
-    """Yields the items of an endless iterator, while staying `num_ahead` items ahead of the consumer."""
+    """Yields the items of an iterator, while staying `num_ahead` items ahead of the consumer."""
     waiting = deque(islice(items, num_ahead))
     for item in items:
         waiting.append(item)
         yield waiting.popleft()
+    yield from waiting
 
 
 def made_ahead(batches: Iterator[TrainBatch]) -> Generator[TrainBatch]:
-    """Yields the batches of an endless iterator, while a thread prepares the next one."""
+    """Yields the batches of an iterator, while a thread prepares the next one."""
     with ThreadPoolExecutor(1, thread_name_prefix="next-batch") as pool:
-        upcoming = pool.submit(next, batches)
-        while True:
-            batch = upcoming.result()
-            upcoming = pool.submit(next, batches)
+        upcoming = pool.submit(next, batches, None)
+        while (batch := upcoming.result()) is not None:
+            upcoming = pool.submit(next, batches, None)
             yield batch
 
 

@@ -1,6 +1,6 @@
 """Trains the instance head after the segmenter, on the same frames and pseudo-labels, and on composites of them.
 
-Training goes in rounds. Each takes the next frames that the segmenter was trained on, cuts out their objects and makes
+Training goes in rounds. Each takes the next frames that were drawn for the segmenter, cuts out their objects and makes
 new composites. So memory is that of one round, and more steps see more of the dataset. A round follows from the seed
 and its number, and each of its samples belongs to one slot of the batch. So a resumed training is exact, and each rank
 prepares only the samples of its own slots.
@@ -109,7 +109,7 @@ def round_frames(loader: BatchLoader, number: int) -> list[int]:
     config = loader.config
     first_step = number * config.num_steps // num_rounds(config)
     num_steps = min(config.num_steps - first_step, math.ceil(ROUNDS.samples_drawn / config.batch_size))
-    batches = islice(loader.frame_ids(config.batch_size, first_step), num_steps)
+    batches = islice(loader.drawn_ids(config.batch_size, first_step), num_steps)
     distinct_ids = [*dict.fromkeys(chain.from_iterable(batches))]
     return distinct_ids[: ROUNDS.num_frames + ROUNDS.max_held_out_frames]
 

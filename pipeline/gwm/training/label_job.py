@@ -7,7 +7,7 @@ import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import cache, partial
-from itertools import chain, islice
+from itertools import chain
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -31,7 +31,7 @@ from gwm.training.label_store import encode_label
 from gwm.training.loop import TrainJob, pictured_frames
 from gwm.training.pseudo_labels import Cues, PseudoLabels, background_shards
 from gwm.training.sample_cache import SampleCache, nameless_file
-from gwm.training.shapes import FrameShapes
+from gwm.training.shapes import FrameShapes, ShardShapes, Size
 from gwm.training.steps import set_up_training
 from gwm.training.validation import validation_frames
 from gwm_model.cores import in_lists
@@ -50,6 +50,7 @@ class LabellerInput(NamedTuple):
 
     picture: Image
     cues: Cues
+    input_size: Size
 
 
 @dataclass(slots=True, kw_only=True)
@@ -87,13 +88,14 @@ class ComputeCues(Stage[FramesToLabel, FramesToLabel]):
         labels_at = cache(
             partial(PseudoLabels, reader, device=torch.device("cpu"), shards=unit.background_shards)
         )
+        shard_shapes = ShardShapes(reader, self._shapes, self._config.objective)
         unit.cues = {}
         for id_in_unit, frame_id in unit.ids.items():
             frame = reader.read(id_in_unit)
             if frame.has_flow.any():
                 picture, flows = without_bars(frame, self._config)
-                labels = labels_at(self._shapes.mask_size(picture))
-                unit.cues[frame_id] = LabellerInput(picture, labels.cues(id_in_unit, picture, flows))
+                cues = labels_at(shard_shapes.mask_size(id_in_unit)).cues(id_in_unit, picture, flows)
+                unit.cues[frame_id] = LabellerInput(picture, cues, shard_shapes.input_size(id_in_unit))
         yield unit
 
 
@@ -110,7 +112,7 @@ class LabelFrames(Stage[FramesToLabel, FramesToLabel]):
     def load(self, device: str, num_threads: int) -> None:
         """Moves the segmenter to the device."""
         set_up_training(StagePlacement(num_cpus=num_threads, num_gpus=1.0 if device == "cuda" else 0.0))
-        self._backbone_pass = BackbonePass(self._segmenter.to(device), self._config, self._shapes)
+        self._backbone_pass = BackbonePass(self._segmenter.to(device), self._config)
 
     def work(self, unit: FramesToLabel) -> Iterator[FramesToLabel]:
         """Computes pseudo-labels for a group of frames, frees the inputs (`cues`), and yields the group."""
@@ -120,9 +122,10 @@ class LabelFrames(Stage[FramesToLabel, FramesToLabel]):
         device = self._backbone_pass.device
         batch_size = 1 if device.type == "cpu" else UNIT_FRAMES  # as in `BatchLoader`
         for batch_ids in in_lists(inputs, batch_size):
-            passes = self._backbone_pass([inputs[frame_id].picture for frame_id in batch_ids])
+            pictures = [inputs[frame_id].picture for frame_id in batch_ids]
+            passes = self._backbone_pass(pictures, [inputs[frame_id].input_size for frame_id in batch_ids])
             for frame_id, (_, maps) in zip(batch_ids, passes, strict=True):
-                mask_size = self._shapes.mask_size(inputs[frame_id].picture)
+                mask_size = self._shapes.mask_size(inputs[frame_id].input_size)
                 prior = prior_of(self._segmenter.general_probe(), maps, mask_size)
                 label = label_of_cues(inputs[frame_id].cues, prior, device)
                 unit.labels[frame_id] = encode_label(label)
@@ -180,8 +183,7 @@ def frames_to_read(job: TrainJob, loader: BatchLoader) -> set[int]:
     config = job.config
     checkpoint, _ = Checkpoints(storage.join(config.output, CHECKPOINTS)).newest()
     step = step_of(checkpoint.name) if checkpoint else 0
-    num_steps_left = max(0, config.num_steps - step)
-    batches = islice(loader.frame_ids(config.batch_size, step), num_steps_left)
+    batches = loader.frame_ids(config.batch_size, step)
     ids = {*loader.held_out, *pictured_frames(loader), *chain.from_iterable(batches)}
     if step == 0:
         ids.update(gate_frames(loader))

@@ -57,8 +57,8 @@ def measure_border(loader: BatchLoader, share: Share) -> tuple[float, ...]:
     sums = torch.zeros(segmenter.config.head_sizes().num_masks, dtype=torch.float64, device=loader.device)
     with evaluation_mode(segmenter):
         for ids in in_lists(share.part(frame_ids), BATCH_FRAMES):
-            for batch in loader.batch(ids).to(loader.device).parts():
-                regions, _ = regions_of(segmenter, batch)
+            for _, batch in loader.batch_by_shape(ids):
+                regions, _ = regions_of(segmenter, batch.to(loader.device))
                 sums += border_share(regions).sum(0)
     means = summed(sums, share) / len(frame_ids)
     return tuple(round(mean, 4) for mean in means.tolist())

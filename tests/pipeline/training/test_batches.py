@@ -62,13 +62,18 @@ def test_upright_frames_train_as_they_are_segmented_except_as_published(
     train_config: TrainConfig,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    read = FrameReader.read
+    read, read_image = FrameReader.read, FrameReader.read_image
 
     def read_upright(reader: FrameReader, frame_id: int) -> Frame:
         frame = read(reader, frame_id)
         return frame._replace(image=frame.image.swapaxes(0, 1), flow=frame.flow.swapaxes(2, 3))
 
+    def read_upright_image(reader: FrameReader, frame_id: int) -> tuple[np.ndarray, int]:
+        image, frame_index = read_image(reader, frame_id)
+        return image.swapaxes(0, 1), frame_index
+
     monkeypatch.setattr(FrameReader, "read", read_upright)
+    monkeypatch.setattr(FrameReader, "read_image", read_upright_image)
     segmenter = build_segmenter(maskformer)
     config = replace(train_config, objective=ObjectiveConfig(flow_normalization=normalization))
     cache = SampleCache(nameless_file(None), 0)
@@ -150,6 +155,7 @@ def test_the_next_batch_is_made_while_one_is_in_use() -> None:
         assert started[number + 1].wait(30)  # though nobody has asked for it
         seen.append(batch.images.item())
     assert seen == [0.0, 1.0, 2.0, 3.0]
+    assert [batch.images.item() for batch in made_ahead(batches())] == [0.0, 1.0, 2.0, 3.0, 4.0]
 
 
 def test_a_sample_depends_neither_on_its_batch_nor_on_the_cache_or_the_cores(

@@ -1,18 +1,91 @@
-"""Wide and upright videos share a training, and each frame keeps its shape."""
+"""Wide and upright videos share a training, each frame keeps its shape, and a batch has frames of one shape."""
 
+from collections import Counter
 from dataclasses import replace
+from itertools import chain, groupby
 
 import numpy as np
 import pytest
 
 from gwm.commands.train import train
+from gwm.config import TrainConfig
 from gwm.extras.demo.scenes import render_scene, write_video
-from gwm.formats.flow_reader import open_flow_dataset
-from gwm.training.batches import BatchLoader
+from gwm.formats.flow_reader import FrameReader, open_flow_dataset
+from gwm.training import batches
+from gwm.training.batches import BatchLoader, Share
+from gwm.training.order import batches_of_one_shape
 from gwm.training.sample_cache import SampleCache, nameless_file
 from gwm_model import load_segmenter
+from gwm_model.config import SegmenterConfig
+from gwm_model.networks.segmenter import build_segmenter
 from tests.helpers import default_model
 from tests.helpers.stages import StagesOfPrepare
+
+
+def regrouped(shape_by_frame: list[int], num_epochs: int, seed: int) -> list[list[int]]:
+    generator = np.random.default_rng(seed)
+    ids = np.concatenate([generator.permutation(len(shape_by_frame)) for _ in range(num_epochs)]).tolist()
+    return batches_of_one_shape(ids, [shape_by_frame[each] for each in ids], 8, generator)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_shapes_take_turns_and_a_rare_one_counts_like_the_others(seed: int) -> None:
+    shape_by_frame = [0] * 206 + [1] * 90 + [2] * 3 + [3]
+    found = regrouped(shape_by_frame, 8, seed)
+    assert Counter(chain.from_iterable(found)) == dict.fromkeys(range(300), 8)
+    assert {(len(ids), len({shape_by_frame[each] for each in ids})) for ids in found} == {(8, 1)}
+    shapes = [shape_by_frame[ids[0]] for ids in found]
+    assert max(len([*run]) for _, run in groupby(shapes)) <= 3
+    assert shapes[-30:].count(1) == pytest.approx(9, abs=2)
+
+
+def test_frames_that_fill_no_batch_are_used_once_on_average() -> None:
+    plans = [regrouped([0] * 12 + [1] * 3 + [2], 1, seed) for seed in range(4000)]
+    assert {np.shape(plan) for plan in plans} == {(2, 8)}
+    assert np.bincount(np.ravel(plans)) / len(plans) == pytest.approx(1, abs=0.2)
+
+
+def test_frames_of_a_single_shape_keep_their_order() -> None:
+    found = batches_of_one_shape([5, 3, 1, 0, 2, 4], "aaaaaa", 2, np.random.default_rng())
+    assert found == [[5, 3], [1, 0], [2, 4]]
+
+
+@pytest.mark.parametrize("steps_at_once", [4, 100])
+def test_batches_of_mixed_shapes_depend_neither_on_the_workers_nor_on_an_interruption(
+    steps_at_once: int,
+    train_config: TrainConfig,
+    maskformer: SegmenterConfig,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The frames of the first shard are pillarboxed, but for its first."""
+    read, read_image = FrameReader.read, FrameReader.read_image
+
+    def with_bars(reader: FrameReader, frame_id: int, image: np.ndarray) -> np.ndarray:
+        image = np.random.default_rng(frame_id).integers(64, 256, image.shape, np.uint8)
+        if frame_id > 0 and reader.shard_of(frame_id) == 0:
+            image[:, :30] = image[:, -30:] = 0
+        return image
+
+    monkeypatch.setattr(
+        FrameReader,
+        "read",
+        lambda *args: (frame := read(*args))._replace(image=with_bars(*args, frame.image)),
+    )
+    monkeypatch.setattr(FrameReader, "read_image", lambda *args: (with_bars(*args, read_image(*args)[0]), 0))
+    monkeypatch.setattr(batches, "MAX_STEPS", steps_at_once)
+    flow, segmenter = open_flow_dataset(train_config.flow), build_segmenter(maskformer)
+    config = replace(train_config, num_steps=10)
+
+    def images(first_step: int, share: Share) -> list[np.ndarray]:
+        with nameless_file(None) as file:
+            loader = BatchLoader(flow, segmenter, SampleCache(file, 10**8), config)
+            return [batch.images.numpy() for batch in loader.batches(4, first_step, share)]
+
+    whole = images(0, Share())
+    assert [len(batch) for batch in whole] == [4] * 10
+    assert {batch.shape[2] > batch.shape[3] for batch in whole} == {True, False}
+    for found, expected in zip(images(5, Share(rank=1, world_size=2)), whole[5:], strict=True):
+        assert np.array_equal(found, expected[1::2])
 
 
 @pytest.mark.usefixtures("without_ray", "dinov2_weights")
