@@ -13,7 +13,7 @@ from typing import IO, Any, NamedTuple
 from gwm.common.console import printable, say, without_secrets
 from gwm.common.errors import GwmError
 from gwm.config import ExportConfig
-from gwm.extras.export.model_name import model_of_masks
+from gwm.extras.export.model_name import metadata_of_masks
 from gwm.extras.export.objects import check_has_tracks, converted_images, file_names, object_outlines
 from gwm.extras.export.shards import export_classes
 from gwm.extras.export.single_file import open_single_file
@@ -136,7 +136,7 @@ def _open_annotation_file(
 def _info(config: ExportConfig) -> dict[str, Any]:
     """Returns the file's `info`, which names the model, and says if the masks are unfinished."""
     masks = storage.absolute(str(config.masks))
-    info: dict[str, Any] = {"description": "Masks by gwm", **model_of_masks(config)}
+    info: dict[str, Any] = {"description": "Masks by gwm", **metadata_of_masks(config)}
     if config.allow_unfinished and unfinished_jobs(read_states(masks)):
         info["unfinished_inputs"] = [without_secrets(masks)]
     return info

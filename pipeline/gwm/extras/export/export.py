@@ -28,7 +28,7 @@ from gwm.extras.export.folders import (
     write_youtube_vos,
 )
 from gwm.extras.export.labels import write_cvat, write_label_studio, write_yolo
-from gwm.extras.export.model_name import model_fields
+from gwm.extras.export.model_name import model_fields, thresholds_of
 from gwm.extras.export.mot import write_cvat_mot, write_mot
 from gwm.extras.export.objects import WITH_TRACKS
 from gwm.extras.export.parquet import write_parquet
@@ -137,6 +137,7 @@ def export(config: ExportConfig) -> dict[str, Any]:
         "command": "export",
         "format": config.format,
         "output": storage.absolute(config.output),
+        **thresholds_of(config),
         **counts,
         **({"first_failure": failure} if failure else {}),
         "seconds": {"total": round(time.monotonic() - start_s, 3)},

@@ -25,7 +25,7 @@ from PIL import Image
 
 from gwm.common.errors import GwmError
 from gwm.config import ExportConfig
-from gwm.extras.export.model_name import model_of_masks
+from gwm.extras.export.model_name import metadata_of_masks
 from gwm.extras.export.objects import cropped_mask
 from gwm.extras.export.shards import (
     FileNames,
@@ -109,7 +109,7 @@ def write_youtube_vos(config: ExportConfig) -> Counter[str]:
     for (sequence, label), frames in sorted(frames_by_label.items()):
         video = videos.setdefault(sequence, {"objects": {}})
         video["objects"][str(label)] = {"category": classes[label - 1].name, "frames": sorted(frames)}
-    meta = json.dumps({"videos": videos, **model_of_masks(config)}, indent=1)
+    meta = json.dumps({"videos": videos, **metadata_of_masks(config)}, indent=1)
     folder.write("meta.json", f"{meta}\n".encode())
     return folder.finish(counts)
 
@@ -200,7 +200,7 @@ def _write_tar(config: ExportConfig, inputs: Inputs, folder: ExportFolder, shard
 
 def _sample_description(row: MaskRow, config: ExportConfig) -> bytes:
     """Returns the JSON of a WebDataset sample. It has the input's `key` too, if that differs from its `source`."""
-    description = {name: getattr(row, name) for name in DESCRIPTION} | model_of_masks(config)
+    description = {name: getattr(row, name) for name in DESCRIPTION} | metadata_of_masks(config)
     if row.key not in (None, row.source):
         description["key"] = row.key
     return json.dumps(description).encode()

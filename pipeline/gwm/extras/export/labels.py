@@ -31,7 +31,7 @@ import yaml
 from gwm.common.console import split_mark, without_secrets
 from gwm.common.errors import GwmError
 from gwm.config import ExportConfig
-from gwm.extras.export.model_name import NAME_KEY, SHA256_KEY, model_of_masks
+from gwm.extras.export.model_name import NAME_KEY, SHA256_KEY, metadata_of_masks
 from gwm.extras.export.objects import (
     converted_images,
     cropped_mask,
@@ -118,7 +118,7 @@ def write_yolo(config: ExportConfig) -> Counter[str]:
     for split, paths in splits.items():
         # Ultralytics takes only the paths that begin with `./` as relative to their list.
         folder.write(f"{split}.txt", "".join(f"./{path}\n" for path in paths).encode())
-    folder.write("data.yaml", _yolo_data_yaml(splits, class_indices, model_of_masks(config)))
+    folder.write("data.yaml", _yolo_data_yaml(splits, class_indices, metadata_of_masks(config)))
     return folder.finish(counts)
 
 
@@ -207,7 +207,7 @@ def write_label_studio(config: ExportConfig) -> Counter[str]:
     served_folder = posixpath.dirname(input_root(str(config.images)))
     addresses_of = partial(_label_studio_addresses, inputs, served_folder)
     convert = partial(_label_studio_regions, default_label=single_class_name(config))
-    model = model_of_masks(config)
+    model = metadata_of_masks(config)
     model_version = " ".join(["gwm", *(model[key] for key in (NAME_KEY, SHA256_KEY) if key in model)])
     with open_single_file(config.output) as file:
         file.write(b"[")
@@ -331,7 +331,7 @@ def _cvat_header(config: ExportConfig, *, has_confidences: bool) -> str:
     """Returns the start of a CVAT file, which declares a label for each class, and any attribute `confidence`."""
     attributes = CVAT_CONFIDENCE if has_confidences else ""
     names = [escape(NOT_IN_XML.sub("?", category.name)) for category in export_classes(config)]
-    model = "".join(f"<{key}>{escape(value)}</{key}>" for key, value in model_of_masks(config).items())
+    model = "".join(f"<{key}>{escape(value)}</{key}>" for key, value in metadata_of_masks(config).items())
     return CVAT_BEGIN.format("".join(CVAT_LABEL.format(name, attributes) for name in names), model)
 
 

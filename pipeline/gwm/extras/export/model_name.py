@@ -1,4 +1,4 @@
-"""Names an export's model and its pretrained weights, under the same keys in every format that has a place for them."""
+"""Names an export's model, pretrained weights and thresholds, under the same keys in all formats with metadata."""
 
 import posixpath
 
@@ -14,6 +14,8 @@ SHA256_KEY = "gwm_model_sha256"
 """The key of the hash of the model's files, which a logged model has as its tag `gwm.sha256` in MLflow."""
 RESTS_ON_KEY = "gwm_rests_on"
 """The key of the pretrained weights behind the export, with their terms."""
+THRESHOLDS = ("min_quality", "min_object_score", "min_confidence")
+"""The options that leave results out. Each one's key is its name after `gwm_`."""
 
 
 def model_fields(url: str, sha256: str, rests_on: RestsOn) -> dict[str, str]:
@@ -27,7 +29,13 @@ def model_fields(url: str, sha256: str, rests_on: RestsOn) -> dict[str, str]:
     return {key: printable(value) for key, value in fields.items() if value}
 
 
-def model_of_masks(config: ExportConfig) -> dict[str, str]:
-    """Returns the `model_fields` of the model that made the masks."""
+def thresholds_of(config: ExportConfig) -> dict[str, float]:
+    """Returns the thresholds by which an export is filtered."""
+    return {name: getattr(config, name) for name in THRESHOLDS if getattr(config, name)}
+
+
+def metadata_of_masks(config: ExportConfig) -> dict[str, str]:
+    """Returns the `model_fields` of the model that made the masks, and the export's thresholds."""
     record = mask_dataset(config).record
-    return model_fields(record.text("model") or "", record.text("model_sha256") or "", record.rests_on)
+    model = model_fields(record.text("model") or "", record.text("model_sha256") or "", record.rests_on)
+    return model | {f"gwm_{name}": str(value) for name, value in thresholds_of(config).items()}

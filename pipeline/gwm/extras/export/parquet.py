@@ -13,7 +13,7 @@ import pyarrow.parquet as pq
 from gwm.common.console import Progress
 from gwm.common.errors import as_gwm_error
 from gwm.config import ExportConfig
-from gwm.extras.export.model_name import SHA256_KEY, model_of_masks
+from gwm.extras.export.model_name import SHA256_KEY, metadata_of_masks
 from gwm.extras.export.shards import COLUMNS, filter_rows, is_chosen, map_shards, mask_dataset
 from gwm.extras.export.single_file import open_single_file
 from gwm.extras.export.written import ExportFolder
@@ -62,7 +62,9 @@ def _schema_of(shards: Sequence[str], config: ExportConfig) -> pa.Schema:
         for own in in_order(partial(read_schema, limits=config.decode), shards, SCHEMA_READERS):
             schema = pa.unify_schemas([schema, own])
             progress.advance()
-    return schema.append(pa.field(_model_column(config), pa.string())).with_metadata(model_of_masks(config))
+    return schema.append(pa.field(_model_column(config), pa.string())).with_metadata(
+        metadata_of_masks(config)
+    )
 
 
 def _model_column(config: ExportConfig) -> str:
@@ -85,7 +87,7 @@ def _rows_of(config: ExportConfig, schema: pa.Schema, shard: str) -> tuple[pa.Ta
     for name in object_columns:  # these now lack the less confident objects
         columns[name] = pa.array([getattr(row, field_name(name)) for row in kept], table[name].type)
     columns[_model_column(config)] = pa.array(
-        [model_of_masks(config).get(SHA256_KEY)] * len(table), pa.string()
+        [metadata_of_masks(config).get(SHA256_KEY)] * len(table), pa.string()
     )
     return pa.table(columns, schema=schema), counts
 

@@ -11,7 +11,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from gwm.config import ExportConfig
-from gwm.extras.export.model_name import model_of_masks
+from gwm.extras.export.model_name import metadata_of_masks
 from gwm.extras.export.single_file import open_single_file
 
 Row = Mapping[str, Any]
@@ -59,7 +59,7 @@ class Table(NamedTuple):
     def _write_parquet(self, file: BinaryIO, config: ExportConfig) -> None:
         """Writes the rows as compressed Parquet, batch by batch. Its metadata names the model."""
         with pq.ParquetWriter(
-            file, self.schema.with_metadata(model_of_masks(config)), compression="zstd"
+            file, self.schema.with_metadata(metadata_of_masks(config)), compression="zstd"
         ) as writer:
             for batch in self.batches():
                 writer.write_batch(batch)
