@@ -141,7 +141,7 @@ class SegmenterConfig:
     """`residual` is a MaskFormer that starts from the built-in model. `maskformer` and `unet` are trained from
     scratch, as in the paper, and `linear` is a linear probe.
 
-    `auto` is `residual`, unless the backbone is not the default one, is fine-tuned, or the objective is the paper's.
+    `auto` is `residual`, unless the backbone is fine-tuned or has random weights, or the objective is the paper's.
     """
     photo_layer: bool = field(default=False, metadata=STATE)
     """A linear probe beside the head: it finds the object in still images, and the head in frames of videos."""
@@ -209,7 +209,7 @@ class SegmenterConfig:
 
     @property
     def uses_general_model(self) -> bool:
-        """Whether training starts from the built-in model, provided that it fits the backbone."""
+        """Whether training starts from the built-in model, unless the objective is the paper's."""
         return self.architecture in ("auto", "residual") and self.backbone.frozen
 
 

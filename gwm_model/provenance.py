@@ -2,6 +2,7 @@
 
 A model rests on the weights that it contains, and on those that made its training's targets or its starting point.
 segmenter.json lists their names under `rests_on`. A name may have a detail after a colon, such as a backbone's name.
+Under `trained_on`, it lists marks of the videos that the model and its ancestors have trained on.
 """
 
 from collections.abc import Iterable, Mapping
@@ -10,9 +11,14 @@ from typing import Any, get_args
 from gwm_model.config import NewerEstimator, require
 
 RestsOn = frozenset[str]
+VideoMarks = frozenset[str]
+"""A hash for each of some videos, and UNRECORDED if there may be others."""
 
 KEY = "rests_on"
 """The key of the list in segmenter.json, in dataset.json and in summaries."""
+VIDEOS_KEY = "trained_on"
+MAX_VIDEOS = 1_000_000
+"""segmenter.json lists no more videos, so that it stays below the size that gwm opens."""
 BUILTIN = "gwm-builtin"
 FORMER_BUILTIN = "gwm-builtin-ecssd"
 DINOV2 = "dinov2"
@@ -107,3 +113,21 @@ def of_detector(description: Mapping[str, Any], backbone: str) -> RestsOn:
     """Returns the list in a compact detector's segmenter.json. Without one, only its backbone is known."""
     recorded = recorded_in(description)
     return of_backbone(backbone) | {UNRECORDED} if recorded is None else recorded
+
+
+def videos_in(description: Mapping[str, Any]) -> VideoMarks:
+    """Returns the videos that a segmenter.json lists. Without a list, only a linear probe has surely seen none."""
+    if VIDEOS_KEY in description:
+        return frozenset(description[VIDEOS_KEY].split())
+    is_linear = description.get("segmenter", {}).get("architecture") == "linear"
+    return frozenset(() if is_linear else {UNRECORDED})
+
+
+def with_videos(description: Mapping[str, Any], videos: VideoMarks) -> dict[str, Any]:
+    """Returns a segmenter.json that lists these videos. If it says so already, it keeps its bytes and hash."""
+    if videos == videos_in(description):
+        return {**description}
+    marks = sorted(videos)
+    if len(marks) > MAX_VIDEOS:
+        marks = [*marks[:MAX_VIDEOS], UNRECORDED]
+    return {**description, VIDEOS_KEY: " ".join(marks)}

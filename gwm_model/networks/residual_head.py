@@ -82,9 +82,13 @@ class ResidualHead(nn.Module):
         if self.probe is None:
             return base, in_scene
         change = self.probe(maps)
-        in_new_scenes = self.probe.gated(change, *self.probe.similarities(deepest))
+        in_new_scenes = self.probe.gated(change, *self.probe.similarities(self.deepest_of(maps)))
         # An empty training scene shows no object, and needs all of the probe to stay empty.
         return base + enlarged(in_scene * change + (1 - in_scene) * in_new_scenes), in_scene
+
+    def deepest_of(self, maps: Float[Tensor, "B C i j"]) -> Float[Tensor, "B D i j"]:
+        """Returns the deepest of the joined maps. In a CNN, it has a coarser grid before they are joined."""
+        return maps[:, -self.channels[-1] :]
 
     def _fade(self) -> Tensor | float:
         """Returns the range of image similarity over which the head fades; narrower below 4 videos."""

@@ -76,6 +76,8 @@ class Segmenter(nn.Module):
         components has it, and only if it was trained without pseudo-labels."""
         self.rests_on: provenance.RestsOn = frozenset()
         """The pretrained weights that it contains or has learned from. Whatever trains it adds to these."""
+        self.trained_on: provenance.VideoMarks = frozenset()
+        """The videos that it has trained on, also as the model that a training started from."""
         if config.architecture != "unet":
             self.backbone = load_backbone(config.backbone)
             self.rests_on = backbone_rests_on(self.backbone)
@@ -93,7 +95,9 @@ class Segmenter(nn.Module):
         if config.architecture == "linear":
             self.head = LinearProbe(sum(channels))
         elif config.architecture == "residual":
-            prior = prior or LinearProbe(sum(channels))  # a saved model's weights follow
+            prior = prior or LinearProbe(
+                sum(channels)
+            )  # a saved model's weights follow, or a training fits it
             self.head = ResidualMaskFormer(channels, sizes, prior)
         elif sizes.reduced_channels:
             self.head = ReducedMaskFormerHead(channels, sizes)
@@ -311,11 +315,11 @@ class Segmenter(nn.Module):
 
 
 def build_segmenter(config: SegmenterConfig) -> Segmenter:
-    """Builds a segmenter with a fresh head on the configured backbone. Raises ValueError if the two do not fit."""
-    segmenter = Segmenter(config)
-    if config.architecture == "residual" and general_probe(segmenter.backbone) is None:
-        raise ValueError("architecture=residual needs the default backbone with its published weights.")
-    return segmenter
+    """Builds a segmenter with a fresh head on the configured backbone. Raises ValueError if the two do not fit.
+
+    A residual head on other features than the default ones has a random `prior`, which `gwm train` fits first.
+    """
+    return Segmenter(config)
 
 
 def general_segmenter() -> Segmenter:
@@ -355,6 +359,7 @@ def save_segmenter(segmenter: Segmenter, folder: Path | str) -> None:
         description["example_images"] = segmenter.example_images
     if segmenter.usual_border is not None:
         description["usual_border"] = segmenter.usual_border
+    description = provenance.with_videos(description, segmenter.trained_on)
     (folder / CONFIG_FILE).write_text(json.dumps(description, indent=2, sort_keys=True) + "\n")
 
 
@@ -372,6 +377,7 @@ def read_segmenter_config(folder: Path | str) -> SegmenterConfig:
         dict(description.get("example_images", {}))
         _usual_border(description)
         provenance.recorded_in(description)
+        provenance.videos_in(description)
         backbone = dict(values.pop("backbone"))
         backbone["blocks"] = tuple(backbone["blocks"])
         return SegmenterConfig(**values, backbone=BackboneConfig(**backbone))
@@ -445,6 +451,7 @@ def load_segmenter(path: Path | str, device: torch.device | str = "cpu") -> Segm
     segmenter.usual_border = _usual_border(description)
     head_settings = HeadSettings.from_description(description)
     segmenter.rests_on = provenance.of_segmenter(description, head_settings.labels)
+    segmenter.trained_on = provenance.videos_in(description)
     if segmenter.instance_head is not None:
         segmenter.instance_head.settings = head_settings
     return segmenter.to(device).eval()
@@ -464,6 +471,7 @@ def reconfigured(segmenter: Segmenter, config: SegmenterConfig) -> Segmenter:
     other.example_images = segmenter.example_images
     other.usual_border = segmenter.usual_border
     other.rests_on = segmenter.rests_on
+    other.trained_on = segmenter.trained_on
     if other.instance_head is not None:
         other.instance_head.settings = segmenter.head_settings
     return other.eval()

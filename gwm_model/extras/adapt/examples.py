@@ -248,6 +248,7 @@ def _as_linear(start: Segmenter) -> tuple[Segmenter, Float[Tensor, " D"]]:
     linear.config = config.with_sizes(config.head_sizes())
     linear.backbone, linear.head = backbone, LinearProbe(sum(backbone.channels))
     linear.rests_on = start.rests_on
+    linear.trained_on = start.trained_on
     prior = torch.zeros(sum(backbone.channels) + 1)
     probe = start.photo_layer or (start.residual_head.prior if start.residual_head else start.head)
     if isinstance(probe, LinearProbe):

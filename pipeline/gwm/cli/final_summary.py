@@ -15,7 +15,7 @@ from gwm.cli.places import beside
 from gwm.common.console import counted, duration, print_result, printable, public_values, say, without_secrets
 from gwm.extras.evaluate.layouts import IMAGES
 from gwm.formats.dataset import Dataset
-from gwm.formats.gain import gain_in_words
+from gwm.formats.gain import baseline_of, gain_in_words
 from gwm.formats.model_folder import has_model
 from gwm.formats.validation import what_to_expect
 from gwm.io import storage
@@ -60,10 +60,13 @@ def result_lines(summary: Summary, source: str, output: str, seconds: float) -> 
     units = summary.get("units", {})
     is_old = units.get("skipped") and not units["done"]
     took = "by an earlier run" if is_old else f"in {duration(seconds)}"
+    registered = (
+        f" The model is registered as {summary['registered_as']}." if "registered_as" in summary else ""
+    )
     following = next_step(summary, source, output)
     is_command = following.startswith("gwm ")
     return (
-        f"{_what_was_done(summary, source)}, {took}.",
+        f"{_what_was_done(summary, source)}, {took}.{registered}",
         " ".join(_problems(summary, output)) or _how_it_went(summary, output),
         f"Next: {following}" if is_command else f"{following[0].upper()}{following[1:]}",
     )
@@ -111,9 +114,22 @@ def _what_was_done(summary: Summary, source: str) -> str:
             return f"Trained a model on {source}"
         case "export":
             return f"{source} as {summary['format']}"
+    return _what_was_scored(summary, source)
+
+
+def _what_was_scored(summary: Summary, source: str) -> str:
     if j := summary.get("new_scenes"):
         figures = f"{100 * j['trained']:.1f}, and the built-in model {100 * j['builtin']:.1f}"
         return f"On scenes that training did not see, the trained model has J (IoU) {figures}"
+    if scores := summary.get("pseudo_labels"):
+        videos = counted(scores["videos"], "video")
+        return (
+            f"The overlap with pseudo-labels is {100 * scores['trained']:.1f} per cent, and "
+            f"{100 * scores['builtin']:.1f} for the built-in model: {videos}"
+        )
+    if "only_in_new" in summary:
+        images = counted(summary["images"], "image")
+        return f"The two outputs have a mean agreement of {100 * summary['agreement']:.1f} per cent: {images}"
     if "hota" in summary:
         videos = counted(len(summary["sequences"]), "video")
         return (
@@ -248,16 +264,19 @@ def _how_it_went(summary: Summary, output: str) -> str:
         return f"An image's count is off by {summary['count_error']:.0%} on average; {_weakest_classes(summary)}."
     if left_out := summary.get("low_confidence"):
         return f"Left out: {counted(left_out, 'object')} below min_confidence; the others are in {output}."
-    if compared := summary.get("validation") or summary.get("held_out"):
+    if compared := summary.get("validation") or summary.get("over_initial") or summary.get("held_out"):
         measure = (
             "J on the validation images"
             if "validation" in summary
             else "Overlap with pseudo-labels on held-out videos"
         )
-        figures = (
-            f"{100 * compared['trained']:.1f}, and {100 * compared['builtin']:.1f} for the built-in model"
-        )
+        name, baseline = baseline_of(compared)
+        figures = f"{100 * compared['trained']:.1f}, and {100 * baseline:.1f} for the {name} model"
         return f"{measure}: {figures}, a gain of {gain_in_words(compared)}; see {storage.join(output, NAME)}."
+    if "only_in_new" in summary:
+        unpaired = summary["only_in_new"] + summary["only_in_old"] + summary["of_another_size"]
+        others = f", and {unpaired:,} more could not be compared" * bool(unpaired)
+        return f"The agreement is below 50 per cent on {counted(summary['below_half'], 'image')}{others}."
     scores = summary.get("sequences", {})
     if len(scores) > 1:
         lowest = sorted(scores, key=scores.__getitem__)[:LOWEST_SHOWN]

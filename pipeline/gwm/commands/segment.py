@@ -193,7 +193,7 @@ def train_and_segment(run: Run, plan: SegmentPlan) -> dict[str, Any]:
 
 
 def obtain_model(run: Run, plan: SegmentPlan) -> tuple[Job[SegmentConfig], dict[str, str]]:
-    """Trains a model if needed; returns the segmentation job that uses it, and any error from registering the model."""
+    """Trains a model if needed; returns the segmentation job that uses it, and the outcome of any registration."""
     config = plan.config
     if plan.learning is None:
         # The run that trained it may have failed to log it.
@@ -208,9 +208,7 @@ def obtain_model(run: Run, plan: SegmentPlan) -> tuple[Job[SegmentConfig], dict[
     model = replace(cast("Model", learned.model), scale=max(config.input_scales))
     job = job_with_model(config, plan.inputs, model, plan.contents)
     run.continue_with(job)
-    if "registration_error" in summary:
-        return job, {"registration_error": summary["registration_error"]}
-    return job, {}
+    return job, {key: summary[key] for key in ("registered_as", "registration_error") if key in summary}
 
 
 def train_first_cameras(run: Run, plan: SegmentPlan, learning: "LearningPlan") -> "list[Step] | None":

@@ -17,7 +17,7 @@ from gwm.engine.run import Run, SharedOptions, open_run, uses_ray
 from gwm.extras.evaluate.validation_images import ValidationImages
 from gwm.formats import layouts, ownership
 from gwm.formats.checkpoints import TrainingState
-from gwm.formats.comparison import read_comparison
+from gwm.formats.comparison import HeldOutComparison, read_comparison
 from gwm.formats.gain import gain_metrics
 from gwm.formats.instance_record import UNCHECKED, read_instance_record
 from gwm.formats.job_states import read_progress
@@ -31,10 +31,10 @@ from gwm.formats.validation import (
 )
 from gwm.io import storage
 from gwm.report.page import Sample
-from gwm.report.training import no_gain_warning, write_training_report
+from gwm.report.training import no_gain_over_initial_warning, no_gain_warning, write_training_report
 from gwm.tracking.mlflow_logger import MlflowLogger, reopened, store_model
 from gwm.training.instances import NO_OBJECTS
-from gwm.training.job import TrainingPlan, begin_training, train_segmenter
+from gwm.training.job import TrainingPlan, begin_training, new_videos, new_videos_warning, train_segmenter
 from gwm.training.log import divergence_warning
 from gwm.training.loop import published_state
 from gwm.training.reduction import divided_background_warning
@@ -173,6 +173,16 @@ def validation_scores(
     return {"validation": validated.scores}, validated.samples
 
 
+def _logged_gains(logger: MlflowLogger, comparison: HeldOutComparison, step: int) -> dict[str, Any]:
+    """Logs the gains on held-out videos with their intervals; returns the summary's `held_out` and `over_initial`."""
+    sections = {"held_out": comparison.summary()}
+    if over_initial := comparison.over_initial():
+        sections["over_initial"] = over_initial
+    for name, compared in sections.items():
+        logger.log_metrics(gain_metrics(name, compared), step=step)
+    return sections
+
+
 def summarise(
     logger: MlflowLogger, training: TrainingPlan, result: TrainingResult, warnings: Sequence[str]
 ) -> dict[str, Any]:
@@ -182,10 +192,13 @@ def summarise(
     checks = read_validation(job.output.url)
     comparison = read_comparison(job.output.url)
     instances = read_instance_record(job.output.url) if result.details.get("instance_head") else None
+    num_new = new_videos(training)
     new_warnings = [
         divergence_warning(state.history),
         divided_background_warning(result.usual_border),
         no_gain_warning(comparison, result.details.get("validation")),
+        no_gain_over_initial_warning(comparison),
+        new_videos_warning(training, num_new),
         instances.warning() if instances else "",
         *warnings,
         NO_OBJECTS if result.found_no_objects else "",
@@ -193,10 +206,9 @@ def summarise(
     if any(new_warnings):
         all_warnings = [*new_warnings, checks.get("warning")]
         checks["warning"] = " ".join(warning for warning in all_warnings if warning)
-    sections: dict[str, Any] = {}
-    if comparison:
-        sections["held_out"] = comparison.summary()
-        logger.log_metrics(gain_metrics("held_out", sections["held_out"]), step=job.config.num_steps)
+    sections = _logged_gains(logger, comparison, job.config.num_steps) if comparison else {}
+    if num_new is not None:
+        sections["new_videos"] = num_new
     if instances:
         sections["instances"] = instances.summary()
     registration = store_model(

@@ -260,6 +260,10 @@ class Progress:
         self._fields |= fields
         self._show()
 
+    def restart_rate(self) -> None:
+        """Leaves the time so far out of the rate, and so out of the estimate of the time left."""
+        self._rate = Rate()
+
     @classmethod
     def within_unit(cls, fraction: float, name: str = "") -> None:
         """Shows a long task's completed fraction in the innermost progress bar. A named task counts until `ended`."""

@@ -24,6 +24,7 @@ from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.model import Model, fresh_segmenter
 from gwm.formats.model_folder import has_model
+from gwm.formats.seen_videos import marks_of_training
 from gwm.io import storage
 from gwm_model.config import CONFIG_FILE, WEIGHTS_FILE, SegmenterConfig
 from gwm_model.networks.backbone import Backbone
@@ -118,6 +119,7 @@ def segmenter_of(output: str, checkpoint: Checkpoint) -> Segmenter:
             replace(load_config(SegmenterConfig, None, words), photo_layer=has_photo_layer)
         )
     segmenter.rests_on |= record.rests_on
+    segmenter.trained_on |= marks_of_training(output)
     stored = load(checkpoint.content)
     weights = {name.removeprefix("weights."): stored[name] for name in stored if name.startswith("weights.")}
     segmenter.fit_head_to(weights)

@@ -1,9 +1,9 @@
-"""Reads and writes held_out.json, which compares a trained model with the built-in model on held-out videos."""
+"""Reads and writes held_out.json, which compares a model with the built-in and its initial one on other videos."""
 
 import json
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from statistics import fmean
 from typing import Any, NamedTuple
 
@@ -15,7 +15,8 @@ from gwm.formats.gain import gain_interval
 from gwm.io import storage
 
 FILE = "held_out.json"
-MASKS = ("pseudo-label", "built-in mask", "trained mask")
+MASKS = ("pseudo-label", "built-in mask", "trained mask", "initial mask")
+"""What the pictures of a held-out frame show. Only a comparison with an initial model has the last."""
 KEPT_SHARE = 0.95
 """The suggested `min_object_score` keeps at least this share of the measured images that show an object."""
 NEW_SCENE_MARGIN = 0.15
@@ -25,7 +26,7 @@ MAX_SUGGESTED = 0.6
 
 
 class HeldOutFrame(NamedTuple):
-    """A video frame kept out of training, with JPEGs of its pseudo-label and the built-in and trained models' masks."""
+    """A video frame kept out of training, with a JPEG for each of MASKS."""
 
     video: str
     frame_index: int
@@ -46,17 +47,26 @@ class HeldOutComparison:
     by_num_videos: Sequence[tuple[int, float]]
     """(Videos, overlap) of probes trained on a quarter, half and all of the other videos; empty for other heads."""
     min_object_score: float | None
+    initial_videos: Mapping[str, float] = field(default_factory=dict)
+    """The overlap of the model that training started from, by video; empty if that was not compared."""
 
     def summary(self) -> dict[str, Any]:
         """Returns both models' overlaps, the interval of the gain and the number of videos, for the job's summary."""
         by_num_videos = [[*each] for each in self.by_num_videos]
         gains = [trained - builtin for builtin, trained in self.videos.values()]
         interval = gain_interval(self.trained - self.builtin, gains, fmean)
-        return asdict(self) | {
-            "videos": len(gains),
-            "by_num_videos": by_num_videos,
-            "gain_interval": interval,
-        }
+        values = asdict(self)
+        del values["initial_videos"]
+        return values | {"videos": len(gains), "by_num_videos": by_num_videos, "gain_interval": interval}
+
+    def over_initial(self) -> dict[str, Any] | None:
+        """Returns the same figures with the initial model in place of the built-in one; None without such a model."""
+        if not self.initial_videos:
+            return None
+        initial = round(fmean(self.initial_videos.values()), 4)
+        gains = [self.videos[name][1] - overlap for name, overlap in self.initial_videos.items()]
+        interval = gain_interval(self.trained - initial, gains, fmean)
+        return {"initial": initial, "trained": self.trained, "videos": len(gains), "gain_interval": interval}
 
 
 def suggested_threshold(scores: Sequence[float | None], margin: float = 0.0) -> float | None:
@@ -86,14 +96,17 @@ def read_comparison(url: str) -> HeldOutComparison | None:
         return None
     with parsing(path, "delete it; the model works without it"):
         content = json.loads(encoded)
-        return HeldOutComparison(**{name: content[name] for name in HeldOutComparison.__slots__})
+        names = (name for name in HeldOutComparison.__slots__ if name in content)
+        return HeldOutComparison(**{name: content[name] for name in names})
 
 
 def read_held_out_frames(url: str) -> list[HeldOutFrame]:
     """Returns the frames that were saved with a comparison, except those whose images are missing."""
+    content = storage.read_json(storage.join(url, FILE))
+    num_pictures = len(MASKS) if content.get("initial_videos") else len(MASKS) - 1
     frames = []
-    for number, (video, frame_index) in enumerate(storage.read_json(storage.join(url, FILE))["frames"]):
-        urls = [storage.join(url, _picture_path(number, place)) for place in range(len(MASKS))]
+    for number, (video, frame_index) in enumerate(content["frames"]):
+        urls = [storage.join(url, _picture_path(number, place)) for place in range(num_pictures)]
         if all(map(storage.exists, urls)):
             frames.append(HeldOutFrame(video, frame_index, [*map(storage.read_bytes, urls)]))
     return frames

@@ -37,6 +37,7 @@ TRAINING = Layout(
         "metrics.json",
         "flow.json",
         "flow-units.txt",
+        "seen-videos.txt",
         "held_out.json",
         "instance_head.json",
         "validation-images.txt",

@@ -133,8 +133,11 @@ class Checks:
             ownership.delete_file(url, VALIDATION)
 
 
-def judged(scores: dict[str, float], advice: str) -> dict[str, Any]:
-    """Returns the videos' mean mask-motion agreement and the low scorers; if many, a warning that ends in `advice`."""
+def judged(scores: dict[str, float], advice: str, videos: str = "checked videos") -> dict[str, Any]:
+    """Returns the videos' mean mask-motion agreement and the low scorers; if many, a warning that ends in `advice`.
+
+    `videos` is what the warning calls them.
+    """
     failed = sorted(
         (video for video in sorted(scores) if scores[video] < LEAST_AGREEMENT), key=scores.__getitem__
     )
@@ -143,7 +146,7 @@ def judged(scores: dict[str, float], advice: str) -> dict[str, Any]:
     if len(failed) >= MOST_FAILED * len(scores):
         names = ", ".join(failed[:VIDEOS_NAMED])
         result["warning"] = (
-            f"The masks disagree with the motion in {len(failed)} of {len(scores)} checked videos "
+            f"The masks disagree with the motion in {len(failed)} of {len(scores)} {videos} "
             f"({names}), so they may show the wrong object: {advice}."
         )
     return result

@@ -53,7 +53,7 @@ def history_curve(history: History, metrics: Mapping[str, str], factor: float = 
         [[entry["step"], *(entry.get(key, np.nan) for key in metrics.values())] for entry in history]
     )
     finite = rows[np.isfinite(rows).all(1)] if len(rows) else rows
-    if len(finite) < 2:
+    if len(finite) < 2 or not metrics:
         return None
     steps, values = finite[:, 0], factor * finite[:, 1:].T
     low, high = float(values.min()), float(values.max())

@@ -23,6 +23,7 @@ from gwm.inputs.kinds import Source
 from gwm.inputs.lists import name_today
 from gwm.io import storage
 from gwm.masks.merging import BY_MOTION
+from gwm.masks.quality import MAX_SHARDS, quality_metrics
 from gwm.media.legend import class_colours
 from gwm.report.draw import draw_samples
 from gwm.report.page import NAME, Report, Sample, update_report
@@ -130,7 +131,8 @@ def _segment_report(
             "images": config.images,
             "model": str(config.model),
             "images and frames": f"{num_images:,}",
-            "without a mask": f"{summary['errors']:,}",
+            "failed, and so without a mask": f"{summary['errors']:,}",
+            **_empty_masks(dataset, entries),
             "in quarantine": f"{num_quarantined:,} of {sum(summary['units'].values()):,} chunks",
             "gwm": summary["version"],
         },
@@ -152,6 +154,17 @@ def _segment_report(
     for section in sections:
         report = section.added_to(report)
     return report
+
+
+def _empty_masks(dataset: Dataset, entries: Sequence[ShardEntry]) -> dict[str, str]:
+    """Returns the report's count of empty masks, which in a large output is that of a sample."""
+    metrics = quality_metrics(dataset, entries)
+    if not metrics:
+        return {}
+    count = f"{round(metrics['empty_share'] * metrics['measured_masks']):,}"
+    if len(entries) > MAX_SHARDS:
+        count += f" in a sample of {metrics['measured_masks']:,}"
+    return {"with an empty mask": count}
 
 
 def _about_merging(merging: Mapping[str, Any], config: SegmentConfig) -> str:

@@ -8,7 +8,7 @@ from gwm.common.console import counted, version
 from gwm.common.fingerprint import digest
 from gwm.config import DecodeLimits, TrainConfig
 from gwm.formats.comparison import KEPT_SHARE, MASKS, MAX_SUGGESTED, HeldOutComparison, read_held_out_frames
-from gwm.formats.gain import gain_in_words, interval_in_words
+from gwm.formats.gain import baseline_of, gain_in_words, gain_of, interval_in_words
 from gwm.formats.instance_record import PICTURES, InstanceRecord, picture_urls, read_instance_record
 from gwm.io import storage
 from gwm.report.curves import History, history_curve
@@ -22,6 +22,15 @@ VIDEOS_LISTED = 10
 FEW_VIDEOS = 10
 """With fewer videos than this, which videos a probe is trained or scored on matters more than how many."""
 MAX_VALIDATION_SAMPLES = 12
+MASK_OF_A_PROBE = (
+    " The trained mask is that of the linear probe which has not seen the video. It can be empty where the model "
+    "itself, which has seen the video, agrees well with the motion."
+)
+HELD_OUT_CURVES = {
+    "trained model": "held_out_trained",
+    "built-in model": "held_out_builtin",
+    "initial model": "held_out_initial",
+}
 OBJECT_FIGURES = {
     "ap50": "box AP50",
     "ap": "box AP",
@@ -46,7 +55,7 @@ def no_gain_warning(comparison: HeldOutComparison | None, validation: Mapping[st
         where = f"{validation_measure(validation)} on the validation images"
     elif comparison is not None:
         compared = comparison.summary()
-        where = "the overlap with pseudo-labels on held-out videos"
+        where = f"the overlap with pseudo-labels on {_own_videos(comparison)}"
     else:
         return ""
     trained, builtin = compared["trained"], compared["builtin"]
@@ -57,6 +66,22 @@ def no_gain_warning(comparison: HeldOutComparison | None, validation: Mapping[st
         f"the built-in model, a gain of {gain_in_words(compared)}. Train on more videos of different scenes in which "
         "your objects move, or run gwm segment with model=builtin."
     )
+
+
+def no_gain_over_initial_warning(comparison: HeldOutComparison | None) -> str:
+    """Returns a warning if a model is not measurably better than the one that its training started from, else ""."""
+    compared = comparison.over_initial() if comparison else None
+    if comparison is None or compared is None or gain_of(compared) >= LEAST_GAIN:
+        return ""
+    return (
+        f"The model is not measurably better than its initial model: the overlap with pseudo-labels on "
+        f"{_own_videos(comparison)} is {100 * compared['trained']:.1f}, and {100 * compared['initial']:.1f} with the "
+        f"initial model, a gain of {gain_in_words(compared)}."
+    )
+
+
+def _own_videos(comparison: HeldOutComparison) -> str:
+    return f"{counted(len(comparison.videos), 'held-out video')} of this training"
 
 
 def write_training_report(
@@ -76,7 +101,7 @@ def write_training_report(
     shown = json.dumps([*results, config.flow, version()])
 
     def content() -> Report:
-        gain = summary.get("validation") or summary.get("held_out")
+        gain = summary.get("validation") or summary.get("over_initial") or summary.get("held_out")
         return Report(
             title="Training",
             lead="The model was trained on the motion in videos, without labels. This page compares it with the "
@@ -92,8 +117,10 @@ def write_training_report(
 
 
 def _headline(compared: Mapping[str, Any]) -> tuple[str, str]:
-    caption = ", ".join(filter(None, ["points over the built-in model", interval_in_words(compared)]))
-    return f"{100 * (compared['trained'] - compared['builtin']):+.1f}", caption
+    """Returns a gain as a report's headline figure and its caption."""
+    baseline, _ = baseline_of(compared)
+    caption = ", ".join(filter(None, [f"points over the {baseline} model", interval_in_words(compared)]))
+    return f"{100 * gain_of(compared):+.1f}", caption
 
 
 def _blocks(
@@ -104,7 +131,9 @@ def _blocks(
     validated: Sequence[Sample],
 ) -> Iterator[Block]:
     validation = summary.get("validation")
-    yield _comparison_block(comparison, validation)
+    if "over_initial" in summary:
+        yield _initial_model_block(summary["over_initial"], summary.get("new_videos"))
+    yield _comparison_block(comparison, validation, is_continued=config.initial_model is not None)
     if validated:
         yield _objects_block(validated, min(config.report.num_samples, MAX_VALIDATION_SAMPLES))
     if (record := read_instance_record(config.output)) and record.ap50 is not None:
@@ -121,9 +150,10 @@ def _blocks(
             "a lower score an empty mask, and gwm export leaves them out. Some images of other things still pass, so "
             "try the value with gwm export first.",
         )
+    lines = {name: key for name, key in HELD_OUT_CURVES.items() if any(key in values for values in history)}
     curves = {
         "Overlap with the pseudo-labels of held-out videos, in per cent": history_curve(
-            history, {"trained model": "held_out_trained", "built-in model": "held_out_builtin"}, factor=100
+            history, lines, factor=100
         ),
         "Training loss": history_curve(history, {"loss": "loss"}),
     }
@@ -133,7 +163,9 @@ def _blocks(
         yield Block(
             title="Held-out frames",
             text="The frames are sorted from the worst trained mask to the best, and shown without postprocessing. If "
-            "the pseudo-labels mark the wrong thing, the videos are the cause, and more steps will not help.",
+            "the pseudo-labels mark the wrong thing, the videos are the cause, and more steps will not help."
+            + MASK_OF_A_PROBE
+            * comparison.is_cross_validated,
             samples=samples,
         )
     yield from _worst_videos_block(comparison, summary.get("video_agreements", {}))
@@ -168,19 +200,37 @@ def _instances_block(model: str, record: InstanceRecord) -> Block:
 
 
 def held_out_samples(model: str) -> list[Sample]:
-    """Returns a model's saved held-out frames, with pictures of the pseudo-label and the built-in and trained masks."""
+    """Returns a model's saved held-out frames, with pictures of the pseudo-label and of each model's mask."""
     return [
-        Sample(name=video, frame_index=index, pictures=dict(zip(MASKS, pictures, strict=True)))
+        Sample(name=video, frame_index=index, pictures=dict(zip(MASKS, pictures, strict=False)))
         for video, index, pictures in read_held_out_frames(model)
     ]
 
 
-def _comparison_block(comparison: HeldOutComparison | None, validation: Mapping[str, Any] | None) -> Block:
+def _initial_model_block(compared: Mapping[str, Any], num_new: int | None) -> Block:
+    text = f"The gain over the initial model is {gain_in_words(compared)}."
+    if num_new is not None:
+        text += (
+            f" The held-out videos are among the {num_new:,} on which neither the initial model nor one before it "
+            "has trained."
+        )
+    measure = f"overlap with pseudo-labels in {counted(compared['videos'], 'held-out video')}"
+    return Block(
+        title="Is it better than the initial model?",
+        text=text,
+        header=("per cent", "initial model", "trained model", "gain"),
+        rows=[(measure, *figures_and_gain(compared["initial"], compared["trained"]))],
+    )
+
+
+def _comparison_block(
+    comparison: HeldOutComparison | None, validation: Mapping[str, Any] | None, *, is_continued: bool
+) -> Block:
     rows, notes = [], []
     if validation is not None and "objects" in validation:
         builtin, trained = (validation["objects"][name] for name in ("builtin", "trained"))
         rows += [
-            (label, *_figures(builtin[name], trained[name]))
+            (label, *figures_and_gain(builtin[name], trained[name]))
             for name, label in OBJECT_FIGURES.items()
             if name in trained
         ]
@@ -190,17 +240,17 @@ def _comparison_block(comparison: HeldOutComparison | None, validation: Mapping[
         )
     elif validation is not None:
         measure = f"J against the true masks of {counted(validation['images'], 'validation image')}"
-        rows.append((measure, *_figures(validation["builtin"], validation["trained"])))
+        rows.append((measure, *figures_and_gain(validation["builtin"], validation["trained"])))
     if validation is not None:
         notes.append(f"The gain in {validation_measure(validation)} is {gain_in_words(validation)}.")
     if comparison is not None:
         measure = f"overlap with pseudo-labels in {counted(len(comparison.videos), 'held-out video')}"
-        rows.append((measure, *_figures(comparison.builtin, comparison.trained)))
+        rows.append((measure, *figures_and_gain(comparison.builtin, comparison.trained)))
         notes.append(
             "There are few videos, so the model was trained on all of them. The figure comes from cross-validation: "
             "linear probes were trained beside the model, each without some of the videos, and scored on those."
             if comparison.is_cross_validated
-            else "The held-out videos never entered training."
+            else "The held-out videos never entered this training."
         )
         notes.append(f"The gain in overlap is {gain_in_words(comparison.summary())}.")
         notes.append(
@@ -211,6 +261,8 @@ def _comparison_block(comparison: HeldOutComparison | None, validation: Mapping[
         notes.append(
             "No video could be held out. The default model needs two videos with motion for that, and MaskFormer on "
             "the default backbone needs 64. Clips, copies and resolutions of one video count as one."
+            + " Videos on which the initial model has trained do not count."
+            * is_continued
         )
     if rows:
         notes.append("If an interval includes 0, the choice of videos or images alone may explain that gain.")
@@ -232,7 +284,12 @@ def _more_videos_block(comparison: HeldOutComparison) -> Block:
             text="The videos for training or the held-out ones are too few to tell: it matters more which videos these "
             "are than how many.",
         )
-    if whole - half >= LEAST_GAIN:
+    if quarter - half >= LEAST_GAIN and whole - half >= LEAST_GAIN:
+        verdict = (
+            "Half of the videos did worse than a quarter, so it matters more which videos these are than how many, "
+            "and the curve cannot tell whether more would help."
+        )
+    elif whole - half >= LEAST_GAIN:
         verdict = "Half of the videos would have done worse, so more videos are likely to help."
     else:
         share = "A quarter" if whole - quarter < LEAST_GAIN else "Half"
@@ -245,7 +302,7 @@ def _more_videos_block(comparison: HeldOutComparison) -> Block:
         "that it is not scored on.",
         header=("trained on", "built-in model", "probe", "gain"),
         rows=[
-            (f"{share}: {counted(count, 'video')}", *_figures(comparison.builtin, value))
+            (f"{share}: {counted(count, 'video')}", *figures_and_gain(comparison.builtin, value))
             for share, (count, value) in zip(
                 ("a quarter", "half", "all others"), comparison.by_num_videos, strict=True
             )
@@ -263,7 +320,7 @@ def _worst_videos_block(
             title=title,
             text="These held-out videos have the lowest overlap. Check whether your object is what moves in them.",
             header=("video", "built-in model", "trained model", "gain"),
-            rows=[(name, *_figures(*values)) for name, values in worst],
+            rows=[(name, *figures_and_gain(*values)) for name, values in worst],
         )
     elif agreements:
         yield Block(
@@ -277,5 +334,6 @@ def _worst_videos_block(
         )
 
 
-def _figures(builtin: float, trained: float) -> tuple[str, str, str]:
+def figures_and_gain(builtin: float, trained: float) -> tuple[str, str, str]:
+    """Formats a baseline's score, a model's score and their difference in per cent, as cells of a table."""
     return f"{100 * builtin:.1f}", f"{100 * trained:.1f}", f"{100 * (trained - builtin):+.1f}"

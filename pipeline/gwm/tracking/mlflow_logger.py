@@ -84,6 +84,8 @@ class MlflowLogger:
         self._dropped = 0
         self._is_out = False
         self._last_error = ""
+        self.model_name = ""
+        """What MLflow calls the model that `log_segmenter` has stored, such as models:/NAME/VERSION."""
         if description is not None:
             threading.Thread(target=self._deliver, args=[description], daemon=True).start()
 
@@ -239,7 +241,8 @@ class MlflowLogger:
                     warning=warning,
                     rests_on=in_one_line(predictions_rest_on(Model(url=url, sha256=sha256))),
                 )
-                inform(f"gwm: the model is stored in MLflow as models:/{log_segmenter(run, files)}")
+                self.model_name = log_segmenter(run, files)
+                inform(f"gwm: the model is stored in MLflow as {self.model_name}")
             is_stored.set()
 
         self._put(log)
@@ -396,9 +399,11 @@ def store_model(
     is_new: bool,
     warning: str,
 ) -> dict[str, str]:
-    """Logs a model with its warning. Returns `registration_error` for the summary if a requested registration fails."""
+    """Logs a model with its warning. If it is to be registered, returns `registered_as` or `registration_error`."""
     reason = logger.log_segmenter(model.url, model.sha256, step, is_new=is_new, warning=warning)
-    return {"registration_error": reason} if reason and tracking.registered_model else {}
+    if not tracking.registered_model:
+        return {}
+    return {"registration_error": reason} if reason else {"registered_as": logger.model_name}
 
 
 @contextmanager

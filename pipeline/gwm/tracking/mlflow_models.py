@@ -102,7 +102,10 @@ class FoundModel:
 
 
 def log_segmenter(run: MlflowRun, files: SegmenterFiles) -> str:
-    """Uploads a segmenter unless it is logged already, registers it if requested, and returns its model ID."""
+    """Uploads a segmenter unless it is logged already, and registers it if requested.
+
+    Returns its name: models:/NAME/VERSION if it is registered, and else models:/MODEL_ID.
+    """
     model_id = find_logged_model(run, files.sha256, source_run_id=run.run_id)
     if model_id is None and not files.is_new:
         model_id = find_logged_model(run, files.sha256)
@@ -113,9 +116,10 @@ def log_segmenter(run: MlflowRun, files: SegmenterFiles) -> str:
         run.client.set_logged_model_tags(model_id, {WARNING_TAG: warning})
     elif WARNING_TAG in run.client.get_logged_model(model_id).tags:
         run.client.delete_logged_model_tag(model_id, WARNING_TAG)
-    if files.registered_model is not None:
-        _register(run, model_id, files.registered_model, warning, tag_value(files.rests_on))
-    return model_id
+    if files.registered_model is None:
+        return f"models:/{model_id}"
+    number = _register(run, model_id, files.registered_model, warning, tag_value(files.rests_on))
+    return f"models:/{files.registered_model}/{number}"
 
 
 def find_logged_model(run: MlflowRun, sha256: str, source_run_id: str | None = None) -> str | None:
@@ -239,8 +243,8 @@ def _requirement(package: str) -> str:
         return package
 
 
-def _register(run: MlflowRun, model_id: str, name: str, warning: str, rests_on: str) -> None:
-    """Registers a logged model as the newest version of `name`, unless it is already one of its versions.
+def _register(run: MlflowRun, model_id: str, name: str, warning: str, rests_on: str) -> str:
+    """Registers a logged model as the newest version of `name`, unless it is one already; returns that version.
 
     A new version has its warning from the start, so that no program can take it for one without.
     """
@@ -255,8 +259,9 @@ def _register(run: MlflowRun, model_id: str, name: str, warning: str, rests_on: 
     known = next((version for version in versions if version.source == source), None)
     if known is None:
         tags = {RESTS_ON_TAG: rests_on} | ({WARNING_TAG: warning} if warning else {})
-        client.create_model_version(name, source, run_id=run.run_id, tags=tags, model_id=model_id)
+        known = client.create_model_version(name, source, run_id=run.run_id, tags=tags, model_id=model_id)
     elif warning:
         client.set_model_version_tag(name, known.version, WARNING_TAG, warning)
     elif WARNING_TAG in known.tags:
         client.delete_model_version_tag(name, known.version, WARNING_TAG)
+    return str(known.version)

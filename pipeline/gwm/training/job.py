@@ -9,6 +9,7 @@ from gwm.common.errors import GwmError
 from gwm.config import TrainConfig
 from gwm.engine.job import Job
 from gwm.engine.resolve import resolve
+from gwm.engine.resources import torch_device
 from gwm.engine.run import Run, SharedOptions, uses_ray
 from gwm.engine.workload import Workload
 from gwm.formats import layouts, ownership
@@ -32,16 +33,19 @@ from gwm.formats.model import Model, write_segmenter
 from gwm.formats.model_folder import has_model
 from gwm.formats.provenance import flow_rests_on
 from gwm.formats.record import DatasetRecord, closed_error, read_record, update_record
+from gwm.formats.seen_videos import are_seen, marks_of, read_seen_before, seen_by, write_seen_before
 from gwm.io import config_paths, storage
 from gwm.tracking.registered_model import copy_segmenter, is_builtin, is_named, model_folder
+from gwm.training.held_out import Baselines
 from gwm.training.initial import initial_segmenter
 from gwm.training.instance_labels import load_sam_for_labels
 from gwm.training.label_job import compute_labels
 from gwm.training.log import Listener, TrainingLog
 from gwm.training.loop import TrainJob, published_state, train_worker
+from gwm.training.prior import builtin_beside, fit_prior
 from gwm.training.ranks import Ranks
 from gwm.training.recipe import expects_residual_head, with_auto_options, with_recipe_steps
-from gwm.training.split import VideoSplit, split_videos, with_recordings
+from gwm.training.split import MIN_NEW_VIDEOS, VideoSplit, split_videos, with_recordings
 from gwm.training.steps import set_up_training
 from gwm_model import provenance
 from gwm_model.config import CONFIG_FILE
@@ -61,6 +65,10 @@ class TrainingPlan:
     flow: FlowDataset
     segmenter: Segmenter
     """The initial segmenter, before any training step."""
+    builtin: Segmenter | None
+    """The built-in model, if the training needs it beside a segmenter with another backbone."""
+    seen_before: provenance.VideoMarks | None
+    """The videos of the initial model. It is None without one, and in a training that began without this record."""
     workload: Workload
     is_finished: bool
     """Whether an earlier run has already completed this training."""
@@ -96,12 +104,18 @@ def begin_training(config: TrainConfig, *, adds_probe: bool = True) -> TrainingP
     segmenter = initial_segmenter(job.config, job.model)
     _keep_or_drop_instance_head(segmenter)
 
-    rests_on = _training_rests_on(segmenter, begun_flow or flow)
+    is_builtin_needed = not is_finished and (job.model is None or adds_probe)
+    builtin = builtin_beside(segmenter) if is_builtin_needed else None
+    rests_on = _training_rests_on(segmenter, begun_flow or flow) | (builtin.rests_on if builtin else set())
 
     if existing is not None:
         _continue_output(job, existing, start)
     job = job.begin(rests_on=rests_on)
     segmenter.rests_on = rests_on | job.output.record.rests_on  # an earlier version may have begun it
+    if job.model is not None:
+        segmenter.trained_on = seen_by(job.model.url)
+        if begun_flow is None and adds_probe:
+            write_seen_before(job.output.url, segmenter.trained_on)
     flow = begun_flow or flow_of_training(job.output.url, flow)
 
     head = segmenter.residual_head
@@ -123,6 +137,8 @@ def begin_training(config: TrainConfig, *, adds_probe: bool = True) -> TrainingP
         job=replace(job, config=config, values={**job.values, "num_steps": num_steps}),
         flow=flow,
         segmenter=segmenter,
+        builtin=builtin,
+        seen_before=read_seen_before(job.output.url),
         workload=workload,
         is_finished=is_finished,
     )
@@ -210,7 +226,7 @@ def _will_have_residual_head(config: TrainConfig) -> bool:
     """Whether the segmenter will have a residual head: by the initial model if that is at hand, else by the options."""
     if config.initial_model and _opens_without_download(config.initial_model):
         return Model.open(config.initial_model).segmenter().residual_head is not None
-    return expects_residual_head(config)
+    return expects_residual_head(config, read_record(config.output))
 
 
 def _logged_steps(output: str) -> int:
@@ -268,18 +284,51 @@ def training_job(
     return resolve("train", config, existing, contents, has_network=has_network, model=model)
 
 
-def video_split(training: TrainingPlan) -> VideoSplit | None:
-    """Splits the videos into training and validation; None if comparing with the built-in model is not possible."""
+def can_be_validated(training: TrainingPlan) -> bool:
+    """Whether the network and the objective allow a comparison with the built-in model on other videos."""
     segmenter = training.segmenter
     has_whole_features = segmenter.config.backbone.frozen and segmenter.reduction is None
-    is_comparable = has_whole_features and segmenter.general_probe() is not None
-    if not is_comparable or training.job.config.objective.is_published:
+    has_prior = segmenter.general_probe() is not None
+    return has_whole_features and has_prior and not training.job.config.objective.is_published
+
+
+def video_split(training: TrainingPlan) -> VideoSplit | None:
+    """Splits the videos into training and validation; None if comparing with the built-in model is not possible."""
+    if not can_be_validated(training):
         return None
-    split = split_videos(training.flow)
+    seen = training.seen_before
+    split = split_videos(training.flow, None if seen is None else are_seen(training.flow, seen))
     if split is None:
         return None
     # With few videos, none is held out of the training, and only copies of a probe can be cross-validated.
-    return split if split.holds_out or segmenter.object_probe is not None else None
+    return split if split.holds_out or training.segmenter.object_probe is not None else None
+
+
+def new_videos(training: TrainingPlan) -> int | None:
+    """Counts the recordings that no ancestor of the model has trained on; None if that is not known or not asked."""
+    seen = training.seen_before
+    if seen is None or provenance.UNRECORDED in seen:
+        return None
+    flow = with_recordings(training.flow)
+    return flow.of_videos(~are_seen(flow, seen)).num_recordings()
+
+
+def new_videos_warning(training: TrainingPlan, num_new: int | None) -> str:
+    """Returns a warning if a training cannot be compared fairly with its initial model; otherwise an empty string."""
+    if training.job.model is None or not can_be_validated(training):
+        return ""
+    instead = "score both models with gwm evaluate on the flow of videos that neither has seen"
+    if num_new is None:
+        return (
+            "It is not on record on which videos the initial model has trained, so any comparison on held-out "
+            f"videos may rest on some of them: {instead}."
+        )
+    if num_new >= MIN_NEW_VIDEOS:
+        return ""
+    return (
+        f"This model was not compared with its initial model, because that takes {MIN_NEW_VIDEOS} videos that are "
+        f"new to it, and the flow has {num_new:,}: {instead}."
+    )
 
 
 def train_segmenter(run: Run, training: TrainingPlan) -> TrainingState:
@@ -298,7 +347,12 @@ def train_segmenter(run: Run, training: TrainingPlan) -> TrainingState:
                 run.logger.log_dataset(part.dataset.url, part.shards, context="training")
         log = TrainingLog(job.output.url, run.logger, running.progress)
         work = _work_for_ranks(training, log, is_main=running.is_main)
+        training.segmenter.trained_on |= marks_of(work.training_flow())
         with log.nested:
+            if training.builtin is not None and job.model is None:
+                device = "cpu" if running.executor.on_ray else torch_device(job.config.placement.train_worker)
+                networks = training.segmenter.to(device), training.builtin.to(device)
+                fit_prior(*networks, work.training_flow(), job.config, log.take)
             if running.executor.on_ray:
                 from gwm.training.on_ray import train_on_ray
 
@@ -317,12 +371,19 @@ def _work_for_ranks(training: TrainingPlan, log: TrainingLog, *, is_main: bool) 
     job = training.job
     training = replace(training, flow=with_recordings(training.flow))
     trains_instances = is_main and training.trains_instances
+    split = video_split(training) if is_main else None
+    baselines = Baselines()
+    if split is not None:
+        initial = job.model.segmenter() if job.model and split.holds_out else None
+        baselines = Baselines(training.builtin, initial)
     return TrainJob(
         config=job.config,
+        model=job.model,
         segmenter=training.segmenter,
         flow=training.flow,
         events=Listener(log.take),
-        split=video_split(training) if is_main else None,
+        split=split,
+        baselines=baselines,
         trains_instances=trains_instances,
         sam=load_sam_for_labels(job.config) if trains_instances else None,
     )

@@ -36,6 +36,7 @@ class Phase(NamedTuple):
 
 
 PHASES = {
+    "carried": Phase("built-in model on this backbone", "frames"),
     "reduced": Phase("principal components", "frames"),
     "tried": Phase("trial of a random start", "steps"),
     "prepared": Phase("pseudo-labels", "frames"),
@@ -99,10 +100,12 @@ class TrainingLog:
         self._phase_progress: Progress | None = None
         self._history: list[dict[str, float]] = []
         self._has_warned = False
+        self._has_stepped = False
 
     def take(self, event: Event) -> None:
         """Handles one event from a worker: a state, progress, metrics, a saved checkpoint or a preview image."""
         phase_key = next((key for key in PHASES if key in event), None)
+        self._start_rate_at_first_step(event)
         if "state" in event:
             self._take_state(event["state"])
             if event.get("begins") and self.state.step:
@@ -128,6 +131,12 @@ class TrainingLog:
         """Raises GwmError if the workers stopped the run before its last step."""
         if self.state.stopped:
             raise GwmError(self.state.stopped)
+
+    def _start_rate_at_first_step(self, event: Event) -> None:
+        """Leaves what precedes the first step, such as the pseudo-labels, out of the estimate of the time left."""
+        if not self._has_stepped and ("reached" in event or "values" in event):
+            self._has_stepped = True
+            self.progress.restart_rate()
 
     def _show_phase(self, phase: Phase, done: int, total: int) -> None:
         """Shows the progress of the work before the segmenter's first step, or after its last."""

@@ -5,7 +5,7 @@ import math
 import time
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, islice
 
@@ -24,7 +24,7 @@ from gwm.io import storage
 from gwm.media.pictures import colour_flow, colour_regions, encode_jpeg, resize, side_by_side
 from gwm.training.batches import BatchLoader
 from gwm.training.gates import fit_gates
-from gwm.training.held_out import HeldOutVideos
+from gwm.training.held_out import Baselines, HeldOutVideos
 from gwm.training.initial import initial_segmenter
 from gwm.training.instances import InstanceTraining
 from gwm.training.ranks import Ranks
@@ -78,6 +78,7 @@ class TrainJob(WorkerJob):
     """The initial segmenter, if the driver has built it: then no worker downloads weights."""
     split: VideoSplit | None = None
     """The split into training and validation videos; None skips validation on other videos."""
+    baselines: Baselines = field(default_factory=Baselines)
     trains_instances: bool = False
     """Whether an instance head is trained after the segmenter."""
     sam: Sam | None = None
@@ -154,7 +155,7 @@ class Rank(StepLoop):
         self.validation = Validation(self.loader)
         self.held_out: HeldOutVideos | None = None
         if job.split and self.share.rank == 0:
-            self.held_out = HeldOutVideos(self.loader, job.flow, job.split)
+            self.held_out = HeldOutVideos(self.loader, job.flow, job.split, job.baselines)
 
     def restored_state(self) -> TrainingState:
         """Restores the segmenter and its optimiser; returns the state of their checkpoint, or a fresh one."""
@@ -187,6 +188,8 @@ class Rank(StepLoop):
         comparison = self.held_out.compare() if self.held_out else None
         if comparison:
             values |= {"held_out_trained": comparison.trained, "held_out_builtin": comparison.builtin}
+            if over_initial := comparison.over_initial():
+                values["held_out_initial"] = over_initial["initial"]
         return values
 
     def train_instance_head(self) -> bool:

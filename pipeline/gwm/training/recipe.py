@@ -6,11 +6,10 @@ from typing import Any, TypeVar
 from gwm.common.fingerprint import NEUTRAL
 from gwm.config import TrainConfig
 from gwm.formats.flow_reader import STEP_FRAMES, FlowDataset
-from gwm.formats.model import Model, fresh_segmenter
+from gwm.formats.model import Model
 from gwm.formats.record import DatasetRecord
 from gwm.training.split import with_recordings
-from gwm_model.config import BackboneConfig, SegmenterConfig
-from gwm_model.networks.backbone import weights_from_environment
+from gwm_model.config import unless_auto
 from gwm_model.recipe import SMALLEST, Recipe, recipe_for
 
 Section = TypeVar("Section")
@@ -56,25 +55,19 @@ def with_auto_options(
     )
 
 
-def expects_residual_head(config: TrainConfig) -> bool:
-    """Whether the options lead to the default head, provided that the backbone has its published weights."""
-    segmenter = config.segmenter
+def expects_residual_head(config: TrainConfig, existing: DatasetRecord | None) -> bool:
+    """Whether a training without an initial model has the default head. An existing output keeps its own."""
+    segmenter = as_recorded(config.segmenter, "segmenter", existing)
     if segmenter.architecture != "auto":
         return segmenter.architecture == "residual"
-    is_default_backbone = replace(segmenter.backbone, weights="pretrained") == BackboneConfig()
-    return is_default_backbone and config.objective.suits_residual_head
+    has_learned_features = segmenter.backbone.frozen and segmenter.backbone.weights != "none"
+    return has_learned_features and config.objective.suits_residual_head
 
 
 def _architecture(config: TrainConfig) -> Any:
     """Returns the architecture of a new training without an initial model, which is never `auto`."""
-    segmenter = config.segmenter
-    if segmenter.architecture != "auto":
-        return segmenter.architecture
-    if not expects_residual_head(config):
-        return "maskformer"
-    if segmenter.backbone.weights == "pretrained" and not weights_from_environment(segmenter.backbone):
-        return "residual"
-    return fresh_segmenter(SegmenterConfig(backbone=segmenter.backbone)).config.architecture  # by its weights
+    usual = "residual" if expects_residual_head(config, None) else "maskformer"
+    return unless_auto(config.segmenter.architecture, usual)
 
 
 def with_recipe_steps(config: TrainConfig, flow: FlowDataset, existing: DatasetRecord | None) -> TrainConfig:
@@ -82,7 +75,11 @@ def with_recipe_steps(config: TrainConfig, flow: FlowDataset, existing: DatasetR
 
     An existing output keeps its steps, unless it is a trial with fewer than any recipe has, which is then extended.
     """
-    if config.num_steps or config.segmenter.reduced_channels is None or expects_residual_head(config):
+    if (
+        config.num_steps
+        or config.segmenter.reduced_channels is None
+        or expects_residual_head(config, existing)
+    ):
         return config
     if existing is not None and not 0 < existing.number("num_steps") < SMALLEST.num_steps:
         return replace(config, num_steps=existing.number("num_steps"))

@@ -4,6 +4,9 @@ With many videos, an eighth is held out of training. With few, the model needs t
 (`ResidualHead.validation_probes`) leave videos out, by cross-validation. In both cases, further probes see a quarter
 and a half of the remaining videos, which shows whether more videos would help. The videos of one recording
 (`FlowDataset.recordings`) count as one, and stay together.
+
+A training that starts from a model holds out only videos that are new to that model, and does so already with a few of
+them: a probe cannot show what further steps do to a whole model.
 """
 
 import math
@@ -25,6 +28,10 @@ MANY_VIDEOS = 64
 HELD_OUT_SHARE = 1 / 8
 """The share of those videos that is held out, up to MAX_HELD_OUT."""
 MAX_HELD_OUT = 128
+MIN_NEW_VIDEOS = 16
+"""From this many videos on that are new to an initial model, some of them are held out."""
+SHARE_OF_FEW_NEW = 1 / 4
+"""This share of them is held out, until that makes as many as MANY_VIDEOS give."""
 NUM_FOLDS = 4
 """The number of folds in which fewer videos are cross-validated."""
 NO_FOLD = -1
@@ -94,22 +101,26 @@ def _group_by_recording(flow: FlowDataset) -> list[list[str]]:
     return [*groups.values()]
 
 
-def split_videos(flow: FlowDataset) -> VideoSplit | None:
-    """Splits a dataset's videos into validation folds, deterministically; returns None for a single video."""
+def split_videos(flow: FlowDataset, is_seen: npt.NDArray[np.bool_] | None = None) -> VideoSplit | None:
+    """Splits a dataset's videos into validation folds, deterministically; returns None if they are too few.
+
+    `is_seen` tells, by video id, which videos an initial model has trained on. It is None without such a model.
+    """
     recording_by_video = flow.recording_ids()
     recording_by_shard = recording_by_video[flow.index.videos]
     recordings = _shuffled_recordings(recording_by_shard)
-    if len(recordings) < 2:
+    new = recordings if is_seen is None else recordings[~is_seen[recordings]]
+    holds_out = len(new) >= (MANY_VIDEOS if is_seen is None else MIN_NEW_VIDEOS)
+    can_cross_validate = len(new) == len(recordings) > 1
+    if not (holds_out or can_cross_validate):
         return None
 
     # These arrays are indexed by a recording's id, which is that of its first video.
     num_ids = len(recording_by_video)
     num_training_frames = np.bincount(recording_by_shard, weights=flow.index.num_rows, minlength=num_ids)
     fold = np.full(num_ids, NO_FOLD)
-    holds_out = len(recordings) >= MANY_VIDEOS
     if holds_out:
-        num_held_out = min(MAX_HELD_OUT, round(HELD_OUT_SHARE * len(recordings)))
-        held_out = recordings[:num_held_out]
+        held_out = new[: _num_held_out(len(new))]
         fold[held_out] = 0
         num_training_frames[held_out] = 0
     else:
@@ -123,6 +134,12 @@ def split_videos(flow: FlowDataset) -> VideoSplit | None:
         probe_videos=tuple(np.count_nonzero(probe_weights, 0).tolist()),
         holds_out=holds_out,
     )
+
+
+def _num_held_out(num_new: int) -> int:
+    """Returns how many of the recordings that the model has not seen are held out."""
+    of_few = min(SHARE_OF_FEW_NEW * num_new, HELD_OUT_SHARE * MANY_VIDEOS)
+    return min(MAX_HELD_OUT, round(max(of_few, HELD_OUT_SHARE * num_new)))
 
 
 def _shuffled_recordings(recording_by_shard: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:

@@ -133,7 +133,7 @@ def summarised(scores: dict[str, float], *, is_residual: bool) -> dict[str, Any]
                 "them, and for very slow objects run gwm prepare with decode.stride=5, then gwm train."
             )
         }
-    return judged(scores, advice_for(is_residual=is_residual))
+    return judged(scores, advice_for(is_residual=is_residual), "checked videos of this training")
 
 
 def advice_for(*, is_residual: bool) -> str:
@@ -141,6 +141,6 @@ def advice_for(*, is_residual: bool) -> str:
     if not is_residual:
         return "train again with the default architecture, and without a model to start from"
     return (
-        f"{CORRECT_THEM}; or train longer and on better flow (gwm adapt into a new "
-        "output, with num_steps=1000 estimator=raft_large); or crop the videos if the objects are tiny"
+        f"{CORRECT_THEM}; or train into a new output with a larger num_steps, and on flow from raft_large; or crop "
+        "the videos if the objects are tiny"
     )

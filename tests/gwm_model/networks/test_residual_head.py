@@ -42,11 +42,10 @@ def test_the_default_segmenter_has_four_regions(dinov2_weights: str, tmp_path: P
     torch.testing.assert_close(segmenter.general_probe().state_dict(), general_segmenter().head.state_dict())
 
 
-def test_other_features_get_a_maskformer_from_scratch(dinov2_weights: str) -> None:
+def test_the_built_in_model_fits_no_other_features(dinov2_weights: str) -> None:
     other_features = replace(SMALL, backbone=BackboneConfig(blocks=(5, 11)))
     assert build_segmenter(other_features).config.architecture == "maskformer"
-    with pytest.raises(ValueError, match="architecture=residual needs the default backbone"):
-        build_segmenter(replace(other_features, architecture="residual"))
+    assert build_segmenter(other_features).general_probe() is None
 
 
 @pytest.mark.parametrize("num_masks", [2, 3, 4, 6])

@@ -22,7 +22,7 @@ from gwm.extras.demo.scenes import write_video
 from gwm.formats.checkpoints import Checkpoints
 from gwm.formats.comparison import read_comparison, write_comparison
 from gwm.formats.flow_reader import open_flow_dataset
-from gwm.report.training import no_gain_warning, write_training_report
+from gwm.report.training import no_gain_over_initial_warning, no_gain_warning, write_training_report
 from gwm.tracking.mlflow_logger import MlflowLogger
 from gwm.training import loop, split
 from gwm.training.batches import BatchLoader
@@ -175,7 +175,15 @@ def test_a_training_that_did_not_help_says_so(trained: TrainConfig, tmp_path: Pa
     assert summary["warning"] in (tmp_path / "report.html").read_text()
     comparison = read_comparison(str(tmp_path))
     assert not no_gain_warning(comparison, None)
-    assert "on held-out videos" in no_gain_warning(replace(comparison, trained=comparison.builtin), None)
+    unchanged = replace(comparison, trained=comparison.builtin)
+    assert "on 8 held-out videos of this training" in no_gain_warning(unchanged, None)
+
+    def continued(loss: float) -> str:
+        initial = {name: overlap + loss for name, (_, overlap) in comparison.videos.items()}
+        return no_gain_over_initial_warning(replace(comparison, initial_videos=initial))
+
+    assert "a gain of -5.0 points (95 % interval: -5.0 to -5.0)" in continued(0.05)
+    assert not continued(-0.05)
 
 
 def test_wrong_validation_images_are_refused_before_training(
@@ -236,6 +244,7 @@ def test_onnx_computes_the_trained_model_with_both_gates(trained: TrainConfig) -
     ("overlaps", "verdict"),
     [
         ((0.3, 0.4, 0.5), "more videos are likely to help"),
+        ((0.289, 0.247, 0.329), "cannot tell whether more would help"),
         ((0.3, 0.5, 0.5), "Half of the videos would have done as well"),
         ((0.5, 0.5, 0.5), "A quarter of the videos would have done as well"),
     ],

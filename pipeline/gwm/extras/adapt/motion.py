@@ -271,18 +271,22 @@ def in_small_steps(config: TrainConfig) -> TrainConfig:
 def with_fresh_head(taught: Segmenter, config: SegmenterConfig) -> Segmenter:
     """Returns a segmenter with the backbone of `taught` and a fresh head that can be trained on videos.
 
-    `taught` was trained only on photographs. Its linear probe is kept for still images.
+    `taught` was trained only on photographs. Its linear probe is kept for still images. On a backbone that the built-in
+    model does not fit, the default head also starts from that probe.
     """
     own = taught.config
     config = replace(config, backbone=own.backbone, height_px=own.height_px, width_px=own.width_px)
-    prior = general_probe(taught.backbone) if config.uses_general_model else None
+    prior = None
+    if config.uses_general_model and own.backbone.weights != "none":
+        prior = general_probe(taught.backbone) or cast("LinearProbe", taught.head)
     config = replace(config, architecture="maskformer" if prior is None else "residual")
     config = config.with_sizes(config.head_sizes())
     segmenter = Segmenter(replace(config, backbone=replace(own.backbone, weights="none")))
     if prior is not None and segmenter.residual_head is not None:
-        segmenter.residual_head.prior.load_state_dict(prior.state_dict())
+        segmenter.residual_head.prior.linear.load_state_dict(prior.linear.state_dict())
     segmenter.backbone, segmenter.config = taught.backbone, config
     segmenter.rests_on = taught.rests_on
+    segmenter.trained_on = taught.trained_on
     return segmenter.with_linear_probe(cast("LinearProbe", taught.head))
 
 
