@@ -691,13 +691,14 @@ class SegmentConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EvaluateConfig:
-    """gwm evaluate: masks, or a segmenter, against ground truth -> scores."""
+    """gwm evaluate: masks, or a segmenter, against ground truth, pseudo-labels or other masks -> scores."""
 
     dataset: str = "auto"
     """davis2016, segtrackv2, fbms59, images (folders images/ and masks/), coco, yolo, voc or labelme (boxes or
     instances), or mot (tracks); auto finds out."""
     data: str
-    """Root of the ground truth, or its COCO JSON file or YOLO data.yaml."""
+    """Root of the ground truth, or its COCO JSON file or YOLO data.yaml. Without ground truth: flow, on whose
+    pseudo-labels a model is scored, or the earlier masks with which `masks` are compared."""
     classes: tuple[str, ...] = ()
     """The categories of the ground truth that count as objects, by name; by default all."""
     masks: str | None = None

@@ -13,6 +13,7 @@ from typing import Any
 
 from gwm.common.console import say
 from gwm.common.errors import GwmError, UnitError
+from gwm.common.list_syntax import join_list
 from gwm.common.local_ray import is_one_machine
 from gwm.common.placement import ClusterPlacement
 from gwm.config import (
@@ -35,7 +36,7 @@ from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.sources import Spread, unpacked
 from gwm.inputs.still_images import Found, StillImages
-from gwm.io import storage
+from gwm.io import config_paths, storage
 from gwm.media.video import probe
 from gwm.resume.to_do import JobInputs
 from gwm.resume.units import Input
@@ -208,8 +209,10 @@ def _train(config: TrainConfig) -> dict[str, Any]:
 
 
 def _evaluate(config: EvaluateConfig) -> dict[str, Any]:
-    given = {"data": config.data, "masks": config.masks}
-    found = {name: _needed(url, name) for name, url in given.items() if url is not None}
+    places = [_needed(url, "data") for url in config_paths.listed_places(config.data)]
+    found = {"data": join_list(places) if places[1:] else places[0]}
+    if config.masks is not None:
+        found["masks"] = _needed(config.masks, "masks")
     if config.model is not None:
         found["model"] = _model(config.model, config.tracking)
     return {

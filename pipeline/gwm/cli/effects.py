@@ -132,6 +132,9 @@ REPORT = Condition("without a report", lambda run: run.config.report.num_samples
 TRACKS = Condition("without write_objects=true", lambda run: run.config.write_objects)
 A_MODEL = Condition("on given masks, but only on a model", lambda run: run.config.model)
 TRUE_MASKS = Condition("on the scores of objects and tracks", lambda run: "j_mean" in run.summary)
+TRUTH = Condition(
+    "without ground truth", lambda run: run.summary.keys().isdisjoint({"pseudo_labels", "only_in_new"})
+)
 NO_TRACKS = Condition("on the scores of tracks", lambda run: "hota" not in run.summary)
 NO_MODEL = Condition("on the export of a model", lambda run: not run.config.model)
 MASKS = Condition("on flow and models", lambda run: run.config.masks)
@@ -199,8 +202,9 @@ NEEDS: Mapping[str, Table] = {
     "evaluate": {
         **OF_JOBS,
         **_of_inference(A_MODEL),
-        f"dataset data classes masks {COLUMNS}": [],
-        "protocol": [TRUE_MASKS],
+        f"dataset data masks {COLUMNS}": [],
+        "classes": [TRUTH],
+        "protocol": [TRUTH, TRUE_MASKS],
         "device": [A_MODEL],
         "tiles": [A_MODEL, TILED_FRAMES],
         "report": [NO_TRACKS],

@@ -166,18 +166,21 @@ Common options:
 """
 
 EVALUATE = """
-Scores masks or a model against ground truth.
+Scores masks or a model against ground truth, or compares them without any.
 
   gwm evaluate masks/ DAVIS2016/
   gwm evaluate model/ ECSSD/
   gwm evaluate model/ boxes.json
+  gwm evaluate model/ flow/       the overlap with the pseudo-labels of videos
+  gwm evaluate masks/ old-masks/  the images on which two outputs differ
 
 MASKS  the output of gwm segment, a folder or zip of PNGs, or a model,
        such as builtin
 TRUTH  images in TRUTH/images and their masks in TRUTH/masks, or videos as
        DAVIS 2016, SegTrack v2 or FBMS-59 have them, or MOTChallenge tracks;
        or, for AP, boxes or instances in COCO, YOLO, Pascal VOC or LabelMe
-       files, of which classes=[pig] chooses categories
+       files, of which classes=[pig] chooses categories; or an output of
+       gwm prepare or gwm segment
 
 Common options:
   output=SCORES           a folder for the scores; default: MASKS-scores

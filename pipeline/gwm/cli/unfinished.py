@@ -10,14 +10,16 @@ from typing import Any
 
 from gwm.common.console import printable, say, without_secrets
 from gwm.common.errors import GwmError
+from gwm.config import EvaluateConfig
 from gwm.engine.liveness import SECONDS_BETWEEN_LOOKS, SILENT_AFTER_S, running_elsewhere
+from gwm.extras.evaluate.unlabelled.kinds import unlabelled_kind
 from gwm.formats.dataset import kind_of
 from gwm.formats.flow_reader import flow_dataset_urls
 from gwm.formats.job_states import FOLDER, JobState, inputs_url, read_states, state_url, unfinished_jobs
 from gwm.formats.output_kinds import KINDS
 from gwm.formats.record import read_record
 from gwm.inputs.kinds import is_web
-from gwm.io import storage
+from gwm.io import config_paths, storage
 from gwm.tracking.registered_model import is_named, is_unfinished, unfinished_error
 
 RESUMING = ("train", "segment", "adapt", "distill")
@@ -85,6 +87,8 @@ def _outputs_read(config: Any) -> list[str]:
     kinds = dict.fromkeys(flow_dataset_urls(flow) if flow else (), "flow")
     if masks:
         kinds[masks] = "masks"
+    if isinstance(config, EvaluateConfig) and (compared := unlabelled_kind(config)):
+        kinds |= dict.fromkeys(config_paths.listed_places(config.data), compared)
     return [
         storage.absolute(url) for url, kind in kinds.items() if kind_of(url) == kind or _is_marked(url, kind)
     ]

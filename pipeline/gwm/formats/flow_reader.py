@@ -238,7 +238,7 @@ def open_training_flow(spec: str) -> FlowDataset:
     names = [url.rpartition("/")[2] for url in urls]
     prefixes = [f"{name}{f'-{n}' * (names.count(name) > 1)}/" for n, name in enumerate(names, 1)]
     by_prefix = dict(zip(prefixes, flows, strict=True))
-    say_once(f"gwm: training on {len(flows)} flow datasets: {', '.join(urls)}.", logging.INFO)
+    say_once(f"gwm: reading {len(flows)} flow datasets: {', '.join(urls)}.", logging.INFO)
     index = ShardIndex.joined({prefix: each.index for prefix, each in by_prefix.items()})
     return FlowDataset(
         index, flows[0].gaps, flows[0].dataset, {key: each.dataset for key, each in by_prefix.items()}

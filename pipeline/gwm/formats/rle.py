@@ -157,6 +157,19 @@ def check_runs(runs: npt.NDArray[np.int64], height_px: int, width_px: int) -> No
         raise ValueError(f"a mask does not fit {width_px} x {height_px} pixels")
 
 
+def overlap_areas(one: bytes, other: bytes, height_px: int, width_px: int) -> tuple[int, int, int]:
+    """Returns the pixels of two masks and of their intersection, without decoding them. Raises as `check_runs`."""
+    runs, other_runs = run_lengths(one), run_lengths(other)
+    check_runs(runs, height_px, width_px)
+    check_runs(other_runs, height_px, width_px)
+    foreground_runs = runs * (np.arange(len(runs)) % 2)
+    # The first mask's pixels up to the end of each of the other's runs.
+    covered = np.interp(
+        other_runs.cumsum(), np.append(0, runs.cumsum()), np.append(0, foreground_runs.cumsum())
+    )
+    return int(foreground_runs.sum()), int(other_runs[1::2].sum()), round(np.diff(covered)[::2].sum())
+
+
 def run_lengths_of_each(rles: Sequence[bytes]) -> list[npt.NDArray[np.int64]]:
     """Does what `run_lengths` does for each of many small masks, in a fraction of the time."""
     numbers = _stored_numbers(b"".join(rles))

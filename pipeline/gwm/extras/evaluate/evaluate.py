@@ -1,4 +1,7 @@
-"""Runs `gwm evaluate`, which scores masks, objects, tracks or a segmenter against ground truth with Ray Data."""
+"""Runs `gwm evaluate`, which scores masks, objects, tracks or a segmenter against ground truth with Ray Data.
+
+Where the second argument is flow or masks instead, `unlabelled/` does the work.
+"""
 
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -42,6 +45,8 @@ from gwm.extras.evaluate.table import (
     score_table,
     write_scores,
 )
+from gwm.extras.evaluate.unlabelled.agreement import compare_masks
+from gwm.extras.evaluate.unlabelled.kinds import unlabelled_kind
 from gwm.formats import ownership
 from gwm.formats.dataset import kind_of
 from gwm.formats.names import video_folder
@@ -52,11 +57,15 @@ from gwm.tracking.mlflow_logger import link_scored
 
 @marks_output
 def evaluate(config: EvaluateConfig) -> dict[str, Any]:
-    """Scores masks, objects or tracks against ground truth, writes scores.parquet, and returns the summary.
-
-    For true masks, the table has a row for each frame, and the summary has the J of every sequence.
-    """
+    """Scores masks, objects, tracks or a model by what `data` holds, writes scores.parquet, and returns the summary."""
     check_inputs(config)
+    kind = unlabelled_kind(config)
+    if kind == "masks":
+        return compare_masks(config)
+    if kind == "flow":
+        from gwm.extras.evaluate.unlabelled.on_flow import evaluate_on_flow  # needs torch
+
+        return evaluate_on_flow(config)
     if has_tracks(config.dataset, config.data):
         if config.classes:
             raise GwmError(
@@ -65,6 +74,11 @@ def evaluate(config: EvaluateConfig) -> dict[str, Any]:
         return evaluate_tracks(config)
     if objects := find_object_truth(config.dataset, config.data, config.classes):
         return evaluate_objects(config, objects)
+    return evaluate_masks(config)
+
+
+def evaluate_masks(config: EvaluateConfig) -> dict[str, Any]:
+    """Scores masks or a model against true masks, writes a row for each frame, and returns the summary."""
     truth = read_layout(config.dataset, config.data)
     predictions = None if config.masks is None else find_predictions(config.masks, config.decode)
     annotated = plan_scores(config, truth, predictions)
