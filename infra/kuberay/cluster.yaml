@@ -59,6 +59,7 @@ spec:
                 - secretRef: {name: gwm-tracking, optional: true}
               securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
     - groupName: gpu
+      labels: {gwm/machine: gpu}  # work that needs no GPU neither starts nor uses these machines
       minReplicas: 0
       maxReplicas: 8
       replicas: 0

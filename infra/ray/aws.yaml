@@ -56,6 +56,7 @@ available_node_types:
       InstanceMarketOptions: {MarketType: spot}  # what a machine takes along is done again elsewhere
   gpu:
     resources: {CPU: 8, GPU: 1}
+    labels: {gwm/machine: gpu}  # work that needs no GPU neither starts nor uses these machines
     min_workers: 0
     max_workers: 8
     # Ray adds only --runtime=nvidia, which by itself shows no GPU.

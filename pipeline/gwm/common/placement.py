@@ -44,7 +44,7 @@ class StagePlacement(WorkerPlacement):
     """Where a stage with a network runs: on a pool of workers that keep it in memory."""
 
     num_actors: int | None = None
-    """The number of workers. By default, the pools of all running jobs fill the cluster in equal shares."""
+    """The number of workers, as far as the job's share of a cluster has room. By default, they fill that share."""
 
     def __post_init__(self) -> None:
         WorkerPlacement.__post_init__(self)
@@ -58,7 +58,8 @@ class ClusterPlacement:
     address: str | None = None
     """The Ray cluster's address. By default, gwm joins the cluster of RAY_ADDRESS, or starts a local Ray."""
     no_progress_timeout_s: float = 3600.0
-    """On Ray, the job fails if no stage finishes a unit for this long; -1 waits for ever. Allow for autoscaling."""
+    """On Ray, the job fails if no stage finishes a unit for this long; -1 waits for ever. Allow for autoscaling.
+    The time in which other jobs hold the cluster does not count."""
     watched_units: int = 100
     """The job stops if most of this many latest units failed, which suggests a systematic cause; 0 never stops."""
 

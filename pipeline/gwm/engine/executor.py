@@ -18,7 +18,7 @@ import joblib
 
 from gwm.common.errors import GwmError
 from gwm.common.local_ray import reserved
-from gwm.common.placement import ClusterPlacement, StagePlacement, TaskPlacement
+from gwm.common.placement import ClusterPlacement, StagePlacement, TaskPlacement, WorkerPlacement
 from gwm.engine.device_faults import after_device_fault, is_fault_of_device
 from gwm.engine.failures import starts_again
 from gwm.engine.resources import torch_device
@@ -118,11 +118,16 @@ class Executor:
         if self.on_ray:
             from gwm.engine.workers import run_on_ray
 
-            yield from run_on_ray(placed, units, faulty_devices)
+            yield from run_on_ray(placed, units, faulty_devices, has_gpus=self._has_gpus())
             return
         for stage, resources in placed:
             units = _LocalWorker(stage, resources).run(units)
         yield from unbundled(units)
+
+    def _has_gpus(self) -> bool:
+        """Whether the job's networks run on GPUs."""
+        places = (getattr(self.placement, key) for key in dir(self.placement))
+        return any(isinstance(place, WorkerPlacement) and place.num_gpus for place in places)
 
     def _resources_of(self, stage: Stage[Any, Any]) -> TaskPlacement | StagePlacement:
         """Returns the resources that a stage declares, unless the config's `placement` overrides them."""

@@ -110,13 +110,13 @@ def starts_again(error: BaseException, num_starts: int) -> bool:
     return True
 
 
-def failure_sentence(error: BaseException) -> GwmError | None:
+def failure_sentence(error: BaseException, *, has_timeout_option: bool = True) -> GwmError | None:
     """Returns a GwmError that explains a failure of Ray, or None if the error is not such a failure."""
     from ray.data.exceptions import ExecutionTimeoutError
     from ray.exceptions import OutOfDiskError, OutOfMemoryError, RayActorError, RayError, WorkerCrashedError
 
     if isinstance(error, ExecutionTimeoutError):
-        return GwmError(_no_progress(str(error)))
+        return GwmError(_no_progress(str(error), has_timeout_option))
     if is_slow_start(error):
         return GwmError(
             "Ray's workers did not start in time; their machines may be too busy. Completed work is saved. Run the "
@@ -152,16 +152,17 @@ def failure_sentence(error: BaseException) -> GwmError | None:
     return None
 
 
-def _no_progress(message: str) -> str:
+def _no_progress(message: str, has_timeout_option: bool) -> str:
     """Returns the error message for Ray Data's no-progress timeout, whose text lists the running operators."""
     running = re.findall(r"- (.+): (\d+) active", message)
     busy = [_stage_names(operator) for operator, active in running if int(active)]
     waiting = [stage_name(operator) for operator, _ in running]
     seconds = re.search(r"timeout: (\d+)s", message)
     what = f"{busy[0]} hangs" if busy else f"{waiting[0]} gets no worker" if waiting else "the cluster hangs"
+    option = " (placement.no_progress_timeout_s)" if has_timeout_option else ""
     return (
-        f"The job made no progress for {seconds[1] if seconds else '?'} s (placement.no_progress_timeout_s): {what}. "
-        "Completed shards are saved. Rerun the command to resume."
+        f"The job made no progress for {seconds[1] if seconds else '?'} s{option}: {what}. Completed shards are saved. "
+        "Rerun the command to resume."
     )
 
 
@@ -181,15 +182,18 @@ def stage_name(operator: str) -> str:
     return re.sub(r"(?<=[a-z])(?=[A-Z])", "_", inner[-1] if inner else operator).lower()
 
 
-def unwrap(error: BaseException) -> BaseException:
-    """Returns the GwmError that Ray has wrapped, or one that explains a Ray failure or missing package; or `error`."""
-    sentence = _sentence(error)
+def unwrap(error: BaseException, *, has_timeout_option: bool = True) -> BaseException:
+    """Returns the GwmError that Ray has wrapped, or one that explains a Ray failure or missing package; or `error`.
+
+    `has_timeout_option` tells whether the user's command has `placement.no_progress_timeout_s`.
+    """
+    sentence = _sentence(error, has_timeout_option)
     if sentence is not None:
         sentence.__cause__ = error
     return sentence or error
 
 
-def _sentence(error: BaseException) -> GwmError | None:
+def _sentence(error: BaseException, has_timeout_option: bool) -> GwmError | None:
     if not isinstance(error, GwmError) and (missing := missing_package(error)):
         return GwmError(missing)
     if sys.modules.get("ray") is None:
@@ -198,7 +202,10 @@ def _sentence(error: BaseException) -> GwmError | None:
 
     sentences = [inner for inner in causes_of(error) if isinstance(inner, GwmError)]
     if not sentences:
-        return next(filter(None, map(failure_sentence, causes_of(error))), None)
+        failures = (
+            failure_sentence(each, has_timeout_option=has_timeout_option) for each in causes_of(error)
+        )
+        return next(filter(None, failures), None)
     # Ray raises a copy that is its own error and ours at once; ours alone carries the plain sentence.
     found = next((inner for inner in sentences if not isinstance(inner, RayTaskError)), sentences[0])
     # Ray Data adds advice on retries below the sentence.

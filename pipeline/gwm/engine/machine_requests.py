@@ -4,6 +4,7 @@ The request consists of placement groups that exclude every present machine, so 
 `request_resources` would not do: the autoscaler starts no machine for a request that it cannot meet in full.
 """
 
+import math
 from collections import deque
 from collections.abc import Mapping
 from statistics import median_low
@@ -52,5 +53,7 @@ class MachineRequest:
         """Asks for a half, a quarter and so on. A group is met whole or not at all; the smallest reach any limit."""
         self._excluded = present
         selector = {**self._labels, NODE_LABEL: f"!in({','.join(present)})"}
-        for size in (*(count // 2**power for power in range(1, count.bit_length())), 1):
+        while count:
+            size = math.ceil(count / 2)
             self._groups.append(placement_group([self._each] * size, bundle_label_selector=[selector] * size))
+            count -= size

@@ -1,7 +1,6 @@
 """Sizes the pool of workers that hold a network: what each reserves, and how many fit into a part of a cluster."""
 
 import math
-from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -10,12 +9,10 @@ from ray.data import ActorPoolStrategy, DataContext
 
 from gwm.common import local_ray
 from gwm.common.placement import StagePlacement
+from gwm.engine.dealing import Resources
 from gwm.engine.failures import actor_options
 from gwm.engine.ray_start import free_resources
 from gwm.engine.resources import cpus_of, torch_threads
-
-Resources = Mapping[str, float]
-"""Amounts by Ray's names: `CPU`, `GPU`, `memory` and `object_store_memory`."""
 
 SHARE_OF_OTHER_STAGES = 1 / 8
 """Share of a cluster's CPUs left to the other stages, where a stage's workers compute on CPUs and fill it."""
@@ -66,7 +63,7 @@ class Pool:
 
     @property
     def follows_cluster(self) -> bool:
-        """Whether the pool's size changes with its work, the cluster and the other jobs."""
+        """Whether the pool's size changes with its work and the cluster."""
         return self.place.num_actors is None and not local_ray.is_own
 
     def within_limits(self, resources: Resources) -> dict[str, float]:
@@ -83,6 +80,19 @@ class Pool:
         if self.num_cpus:
             room = min(room, cpus / self.num_cpus)
         return max(1, int(min(room + 1e-6, MOST_WORKERS)))
+
+    def room_beside(self, task_cpus: float, resources: Resources) -> int:
+        """Returns the number of workers, at least one, that leave CPUs for a task of the other stages.
+
+        A stated number of workers is bound only by what they reserve.
+        """
+        allowed = self.within_limits(resources)
+        rooms: list[float] = [self.place.num_actors or self.room_in(resources)]
+        if self.num_cpus:
+            rooms.append((allowed["CPU"] - task_cpus) / self.num_cpus)
+        if self.num_gpus:
+            rooms.append(allowed["GPU"] / self.num_gpus)
+        return max(1, int(min(rooms) + 1e-6))
 
     def task_bytes(self) -> float:
         """Returns the size up to which several units may share a task, on the machines that the cluster has now."""
@@ -114,7 +124,7 @@ class Pool:
         A retry must try every device, although the workers of the last round may not have ended yet.
         """
         if self.follows_cluster and not self.is_retry:
-            return self.room_in(free_resources())
+            return self.room_in(free_resources(with_gpu_machines=bool(self.num_gpus)))
         return self.room_in(cluster_resources())
 
 

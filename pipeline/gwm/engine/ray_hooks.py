@@ -44,7 +44,7 @@ class Hooks(NamedTuple):
 
 
 OF_POOLS = Hooks(
-    "Ray alone sizes this job's pool of workers, and may give it more or less than its share of the cluster",
+    "Ray alone decides what this job gets, which may be more or less than its share of the cluster",
     (
         "ray.experimental.internal_kv:_internal_kv_del",
         "ray.experimental.internal_kv:_internal_kv_get",
@@ -72,12 +72,29 @@ OF_POOLS = Hooks(
         "_cluster_autoscaler.on_executor_shutdown",
         "_cluster_autoscaler.try_trigger_scaling",
         "_data_context",
+        "_no_progress_guard._last_progress_time",
         "_resource_manager._output_operator._inputs_complete",
         "_resource_manager._output_operator.metrics.num_inputs_received",
+        "_resource_manager._output_operator.metrics.num_tasks_finished",
         "_topology",
     ),
 )
 """The names that `pool_resizing.py` and `shares.py` use."""
+
+OF_MACHINES = Hooks(
+    "a job without GPUs also counts the free CPUs of GPU machines",
+    ("ray._private.state:available_resources_per_node",),
+)
+"""The name that `ray_start.free_resources` uses."""
+
+OF_MESSAGES = Hooks("Ray reports lost workers in its own words", ("ray._private.worker:print_to_stdstream",))
+"""The name that `ray_messages.py` uses."""
+
+OF_TRAININGS = Hooks(
+    "a killed training may leave an idle actor behind",
+    ("ray.train.torch:TorchTrainer._create_default_callbacks",),
+)
+"""The name that `training/on_ray.py` uses."""
 
 OF_START = Hooks(
     "it may not start on a busy machine",

@@ -3,12 +3,14 @@
 import contextlib
 import logging
 import os
+import pkgutil
 import secrets
 import signal
 import socket
 import sys
 import tempfile
 import warnings
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -20,12 +22,14 @@ from ray.exceptions import RayError
 from ray.job_config import JobConfig
 
 from gwm.common import local_ray, user_code
-from gwm.common.console import say_once
+from gwm.common.console import say_once, without_secrets
 from gwm.common.errors import GwmError
 from gwm.common.placement import ClusterPlacement
 from gwm.common.torch_setup import SPIN_COUNT, usable_gpus
+from gwm.engine import gpu_machines, ray_hooks
 from gwm.engine.agent_ports import without_waiting_for_agents
 from gwm.engine.failures import LOCAL_ENVIRONMENT, set_data_context
+from gwm.engine.ray_messages import in_plain_lines
 from gwm.io import config_paths
 from gwm_model.config import BACKBONE_VARIABLE, RAFT_VARIABLE
 from gwm_model.errors import first_line
@@ -36,6 +40,8 @@ OF_SETTINGS = ("ray.data._internal.actor_autoscaler", "ray.data._internal.execut
 """The loggers whose warnings say that a job's settings or resources cannot work."""
 JOB_VARIABLE = "RAY_JOB_CONFIG_JSON_ENV_VAR"
 """A variable that Ray sets in a job submitted to a cluster. Such a job's workers inherit its environment."""
+COMMAND_SETTING = "gwm_command"
+"""The name under which Ray Data's context carries what other jobs call the running command."""
 
 NO_DASHBOARD: dict[str, Any] = {"include_dashboard": False, "dashboard_port": -1}
 """Arguments of ray.init that keep a local Ray from contacting anything outside this machine.
@@ -75,12 +81,16 @@ class _Job(JobConfig):
 
 
 @contextlib.contextmanager
-def using_ray(at: ClusterPlacement) -> Iterator[None]:
-    """Connects to Ray with gwm's settings, and restores the caller's settings on exit. Ray keeps running."""
+def using_ray(at: ClusterPlacement, command: str = "gwm") -> Iterator[None]:
+    """Connects to Ray with gwm's settings, and restores the caller's settings on exit. Ray keeps running.
+
+    Jobs that wait for this one call it `command`.
+    """
     loggers = {logger: ([*logger.handlers], logger.propagate) for logger in map(logging.getLogger, LOGGERS)}
     connect(at)
-    with DataContext.current(DataContext.get_current().copy()), warnings.catch_warnings():
+    with DataContext.current(DataContext.get_current().copy()), warnings.catch_warnings(), in_plain_lines():
         start_ray(at)
+        DataContext.get_current().set_config(COMMAND_SETTING, without_secrets(command))
         try:
             yield
         finally:
@@ -132,15 +142,35 @@ def connect(at: ClusterPlacement) -> None:
             signal.signal(signal.SIGTERM, on_terminate)
 
 
+def command_name() -> str:
+    """Returns what other jobs call the running command."""
+    return str(DataContext.get_current().get_config(COMMAND_SETTING, "gwm"))
+
+
 def machines() -> list[dict[str, float]]:
-    """Returns the resources of each live machine of the cluster, as Ray names and counts them."""
-    nodes = ray.nodes()  # type: ignore[no-untyped-call]
-    return [node["Resources"] for node in nodes if node["Alive"]]
+    """Returns the resources of each live machine, as Ray names and counts them, and the mark of a GPU machine."""
+    return [*_machines_by_id().values()]
 
 
-def free_resources() -> dict[str, float]:
+def _machines_by_id() -> dict[str, dict[str, float]]:
+    found = {}
+    for node in ray.nodes():  # type: ignore[no-untyped-call]
+        if node["Alive"]:
+            is_marked = node["Labels"].get(gpu_machines.LABEL) == gpu_machines.VALUE
+            found[node["NodeID"]] = node["Resources"] | ({gpu_machines.MARK: 1.0} if is_marked else {})
+    return found
+
+
+def free_resources(*, with_gpu_machines: bool = True) -> dict[str, float]:
     """Returns what no task, actor or placement group holds."""
-    return dict(ray.available_resources())  # type: ignore[no-untyped-call]
+    if with_gpu_machines or not ray_hooks.OF_MACHINES.are_there():
+        return dict(ray.available_resources())  # type: ignore[no-untyped-call]
+    free_by_id = pkgutil.resolve_name("ray._private.state:available_resources_per_node")()
+    free = Counter[str]()
+    for node_id, machine in _machines_by_id().items():
+        if gpu_machines.MARK not in machine:
+            free.update(free_by_id.get(node_id, {}))
+    return dict(free)
 
 
 def silence(name: str) -> None:

@@ -1,6 +1,7 @@
 """Decides, when a command starts, which CPUs and GPUs the workers of each stage get."""
 
 import logging
+import math
 import os
 import sys
 from collections.abc import Mapping, Sequence
@@ -16,6 +17,7 @@ from gwm.common.local_ray import is_one_machine
 from gwm.common.placement import ClusterPlacement, StagePlacement, TaskPlacement, WorkerPlacement
 from gwm.common.torch_setup import usable_gpus
 from gwm.config import Device, SegmentConfig, TrainConfig
+from gwm.engine import gpu_machines
 from gwm_model.config import RAFT_VARIABLE
 
 if TYPE_CHECKING:
@@ -29,6 +31,8 @@ Config = TypeVar("Config")
 
 MAX_TRAINING_CPUS = 8
 """The most CPUs that each training worker gets by default."""
+TRAINING_SHARE = 1 / 2
+"""The share of a cluster's CPUs that a training takes at most by default. It cannot shrink for jobs that come later."""
 MAX_CPUS_BESIDE_A_GPU = 4
 """The most CPUs for a GPU worker's decoding and encoding threads; it never gets more than half of the machine's.
 A `segment_images` worker gets one, because other stages decode and encode for it."""
@@ -47,6 +51,8 @@ def with_devices(config: Config) -> Config:
     """
     command: Any = config
     name, place = network_stage(command)
+    if isinstance(config, TrainConfig):
+        _refuse_shared_gpus(config.num_workers, place)
     at = ClusterPlacement(address=command.placement.address)
     machines, is_alone = machines_at(at), is_one_machine(at)
     if not is_alone and place.num_gpus is None:
@@ -58,7 +64,7 @@ def with_devices(config: Config) -> Config:
         num_gpus /= _workers_of_a_gpu(WORKERS_OF_A_GPU[name], each_needs, machines)
     num_cpus = place.num_cpus
     if num_cpus is None and isinstance(config, TrainConfig):
-        num_cpus = _cpus_for_training(config.num_workers, num_gpus, machines)
+        num_cpus = _cpus_for_training(config.num_workers, num_gpus, machines, is_alone=is_alone)
     elif num_cpus is None:
         num_cpus = _cpus_beside_gpus(num_gpus, machines) if num_gpus and not only_predicts else 1.0
     place = replace(place, num_cpus=num_cpus, num_gpus=num_gpus)
@@ -91,7 +97,8 @@ def say_device(config: Any) -> None:
     at = ClusterPlacement(address=config.placement.address)
     machines = machines_at(at)
     resource = "GPU" if place.num_gpus else "CPU"
-    number, has_gpus = _sum(machines, resource), _sum(machines, "GPU") > 0
+    number = _sum(gpu_machines.selected(machines, with_gpu_machines=bool(place.num_gpus)), resource)
+    has_gpus = _sum(machines, "GPU") > 0
     hint = " (device=cpu uses the CPUs)" if place.num_gpus else ""
     if not has_gpus:
         hint = "; no GPU was found (device=cuda requires one)"
@@ -195,15 +202,21 @@ def _cpus_of_each_gpu(machines: Machines) -> float:
     )
 
 
-def _cpus_for_training(num_workers: int, num_gpus: float, machines: Machines) -> float:
+def _cpus_for_training(num_workers: int, num_gpus: float, machines: Machines, *, is_alone: bool) -> float:
     """Returns the most CPUs per training worker, up to MAX_TRAINING_CPUS, with which all workers fit the machines."""
+    machines = gpu_machines.selected(machines, with_gpu_machines=bool(num_gpus))
+    most = MAX_TRAINING_CPUS
+    if not is_alone:
+        # The CPUs of a GPU machine serve only the jobs that have its GPUs.
+        of_its_gpus = num_gpus * _cpus_of_each_gpu([each for each in machines if gpu_machines.MARK in each])
+        most = min(most, int(max(of_its_gpus, TRAINING_SHARE * _sum(machines, "CPU") / num_workers)))
 
     def room(num_cpus: int) -> float:
         by_cpus = [machine.get("CPU", 0) // num_cpus for machine in machines]
         by_gpus = [machine.get("GPU", 0) // num_gpus if num_gpus else num_workers for machine in machines]
         return sum(map(min, by_cpus, by_gpus))
 
-    return float(next((count for count in range(MAX_TRAINING_CPUS, 1, -1) if room(count) >= num_workers), 1))
+    return float(next((count for count in range(most, 1, -1) if room(count) >= num_workers), 1))
 
 
 def _refuse_to_fill(place: StagePlacement, machines: Machines) -> None:
@@ -216,9 +229,20 @@ def _refuse_to_fill(place: StagePlacement, machines: Machines) -> None:
         )
 
 
+def _refuse_shared_gpus(num_workers: int, place: WorkerPlacement) -> None:
+    """Raises GwmError if Ray could put two training workers on one GPU."""
+    if num_workers > 1 and 0 < (place.num_gpus or 0) <= 1 / 2:
+        raise GwmError(
+            f"Training workers cannot share a GPU, because NCCL refuses that: with num_workers={num_workers}, give "
+            "placement.train_worker.num_gpus=1."
+        )
+
+
 def _refuse_too_many(num_workers: int, place: WorkerPlacement, machines: Machines) -> None:
     """Raises GwmError if Ray could never start all training workers together. A single worker needs no Ray."""
-    for name, each in (("GPU", place.num_gpus or 0), ("CPU", cpus_of(place))) if num_workers > 1 else ():
+    for name, each in (
+        (("GPU", math.ceil(place.num_gpus or 0)), ("CPU", cpus_of(place))) if num_workers > 1 else ()
+    ):
         if num_workers * each > (total := _sum(machines, name)):
             raise GwmError(
                 f"num_workers={num_workers} needs {num_workers * each:g} {name}s, and this machine has {total:g}: give "

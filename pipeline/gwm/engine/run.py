@@ -163,7 +163,9 @@ class Run:
                 if starts:
                     progress.flush()  # stderr is kept back while Ray starts
                 self._ray = ExitStack()
-                self._ray.enter_context(using_ray(cluster))
+                self._ray.enter_context(
+                    using_ray(cluster, f"gwm {self.job.command} into {self.job.output.url}")
+                )
                 progress.advance()
         return Executor((job or self.job).config.placement, on_ray)
 
@@ -198,7 +200,8 @@ def open_run(job: Job[Any], options: SharedOptions, workload: Workload) -> Itera
         yield run
     except BaseException as error:
         run.close(error)
-        if (known := unwrap(error)) is error:
+        has_timeout_option = isinstance(job.config.placement, ClusterPlacement)
+        if (known := unwrap(error, has_timeout_option=has_timeout_option)) is error:
             raise
         raise known from error
     run.close()

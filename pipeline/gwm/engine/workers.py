@@ -20,11 +20,13 @@ from typing import Any, ClassVar
 import ray
 import ray.data
 
+from gwm.common import local_ray
 from gwm.common.placement import StagePlacement, TaskPlacement, WorkerPlacement
 from gwm.engine import ray_hooks
 from gwm.engine.device_faults import after_device_fault, is_fault_of_device
 from gwm.engine.failures import task_options
 from gwm.engine.feed import Feed
+from gwm.engine.gpu_machines import label_selector
 from gwm.engine.pools import Pool
 from gwm.engine.progress_relay import ProgressRelay
 from gwm.engine.ray_start import free_resources
@@ -54,15 +56,22 @@ SECONDS_TO_END = 60.0
 
 
 def run_on_ray(
-    stages: Iterable[tuple[Stage[Any, Any], Place]], units: Iterable[Any], faulty_devices: Mapping[str, int]
+    stages: Iterable[tuple[Stage[Any, Any], Place]],
+    units: Iterable[Any],
+    faulty_devices: Mapping[str, int],
+    *,
+    has_gpus: bool = False,
 ) -> Iterator[Any]:
     """Runs the stages, of which at most one has a network, on Ray workers; yields the last stage's results.
 
-    `faulty_devices` have failed before.
+    `faulty_devices` have failed before. Stages without a network use GPU machines only if their job `has_gpus`.
     """
     stages, relay = _sharing_last_task(fitted_to_machine([*stages])), ProgressRelay()
     network = next((place for stage, place in stages if stage.has_network), None)
     pool = Pool.of(network, is_retry=bool(faulty_devices)) if isinstance(network, StagePlacement) else None
+    has_gpus = bool(pool.num_gpus) if pool else has_gpus
+    needs = _needs(stages, pool, has_gpus)
+    machines = label_selector(with_gpu_machines=has_gpus)
     datasets: Iterator[ray.data.Dataset]
     with ExitStack() as stack:
         if isinstance(units, Sequence):
@@ -73,14 +82,15 @@ def run_on_ray(
             datasets = feed.datasets()
         stack.enter_context(_without_iteration_metrics())
         receive = stack.enter_context(relay.receiving())
-        has_begun = stack.enter_context(_saying_what_is_missing(stages, pool, relay))
+        has_begun = stack.enter_context(_saying_what_is_missing(needs, relay))
         for first in datasets:
             dataset = first
             for stage, place in stages:
                 if pool and stage.has_network:
-                    dataset = _on_pool(stage, dataset, pool, faulty_devices, relay)
+                    dataset = _on_pool(stage, dataset, pool, faulty_devices, relay, machines)
                 else:
-                    dataset = _in_tasks(stage, dataset, place, relay, is_first=dataset is first)
+                    dataset = _in_tasks(stage, dataset, place, relay, machines, is_first=dataset is first)
+            _keep_to_share(dataset, pool, needs)
             for row in _rows_of(dataset):
                 has_begun.set()
                 if feed is not None:
@@ -128,17 +138,33 @@ def _without_iteration_metrics() -> Iterator[None]:
         yield
 
 
-def _saying_what_is_missing(
-    stages: Sequence[tuple[Stage[Any, Any], Place]], pool: Pool | None, relay: ProgressRelay
-) -> AbstractContextManager[Event]:
-    """Logs what the first worker of each stage waits for. Call it before the pool takes what is free."""
-    needs = [
+def _needs(stages: Sequence[tuple[Stage[Any, Any], Place]], pool: Pool | None, has_gpus: bool) -> list[Need]:
+    """Returns what the first worker of each stage needs."""
+    return [
         Need(stage.name(), 1, pool.num_cpus, pool.num_gpus)
         if pool and stage.has_network
-        else Need(stage.name(), 1, cpus_of(place), 0, is_lasting=False)
+        else Need(stage.name(), 1, cpus_of(place), 0, is_lasting=False, is_of_gpu_job=has_gpus)
         for stage, place in stages
     ]
-    had_room = all(need.room_on([free_resources()]) for need in needs if need.is_lasting)
+
+
+def _keep_to_share(dataset: ray.data.Dataset, pool: Pool | None, needs: Sequence[Need]) -> None:
+    """Makes a dataset claim its share of a cluster, and keep to it. On gwm's own Ray, there are no other jobs."""
+    if local_ray.is_own or not ray_hooks.OF_POOLS.are_there():
+        return
+    from gwm.engine.pool_resizing import keep_to_share
+
+    main = max(needs, key=lambda need: (need.is_lasting, need.num_cpus))
+    task_cpus = max((need.num_cpus for need in needs if pool and not need.is_lasting), default=0.0)
+    keep_to_share(dataset.context, pool, main, task_cpus)
+
+
+def _saying_what_is_missing(needs: Sequence[Need], relay: ProgressRelay) -> AbstractContextManager[Event]:
+    """Logs what the first worker of each stage waits for. Call it before the pool takes what is free."""
+    lasting = (need for need in needs if need.is_lasting)
+    had_room = all(
+        need.room_on([free_resources(with_gpu_machines=need.uses_gpu_machines)]) for need in lasting
+    )
 
     def unmet_needs() -> list[Need]:
         return [need for need in needs if not (need.is_lasting and relay.has_worker())]
@@ -152,6 +178,7 @@ def _on_pool(
     pool: Pool,
     faulty_devices: Mapping[str, int],
     relay: ProgressRelay,
+    machines: dict[str, str],
 ) -> ray.data.Dataset:
     """Adds a stage with a network to the dataset, named so that Ray's processes and errors show the stage's name."""
     options = pool.options()
@@ -168,19 +195,22 @@ def _on_pool(
             "faulty": dict(faulty_devices),
             "relay": relay,
         },
+        label_selector=machines,
         **options,
     )
     if pool.follows_cluster and not pool.num_gpus:  # Ray's own rule needs a queue at each worker
         dataset.context.autoscaling_config.actor_pool_util_upscaling_threshold = 1.0
-    if pool.follows_cluster and ray_hooks.OF_POOLS.are_there():
-        from gwm.engine.pool_resizing import keep_to_share
-
-        keep_to_share(dataset.context, pool)
     return dataset
 
 
 def _in_tasks(
-    stage: Stage[Any, Any], dataset: ray.data.Dataset, place: Place, relay: ProgressRelay, *, is_first: bool
+    stage: Stage[Any, Any],
+    dataset: ray.data.Dataset,
+    place: Place,
+    relay: ProgressRelay,
+    machines: dict[str, str],
+    *,
+    is_first: bool,
 ) -> ray.data.Dataset:
     """Adds a stage without a network to the dataset, under the stage's name. The first one reports its first plans."""
 
@@ -202,7 +232,7 @@ def _in_tasks(
                 yield _row(made, row, has_reported=has_sent())
 
     operator.__name__ = operator.__qualname__ = stage.name()
-    return dataset.flat_map(operator, **tasks(place))
+    return dataset.flat_map(operator, label_selector=machines, **tasks(place))
 
 
 def tasks(place: TaskPlacement | WorkerPlacement) -> dict[str, Any]:

@@ -1,7 +1,7 @@
 """Training on several workers or on a cluster: DistributedDataParallel on Ray Train."""
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from dataclasses import replace
@@ -15,6 +15,7 @@ from typing import Any, cast
 import ray
 import ray.train
 from ray import cloudpickle
+from ray.exceptions import RayActorError
 from ray.train import FailureConfig, RunConfig, ScalingConfig
 from ray.train.collective import broadcast_from_rank_zero
 from ray.train.torch import TorchTrainer, prepare_model
@@ -22,12 +23,14 @@ from ray.util.queue import Queue
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from torch.nn import Module
 
+from gwm.engine import ray_hooks
 from gwm.engine.failures import MAX_TRAIN_FAILURES, starts_again
 from gwm.engine.gpu_use import report_from_worker
 from gwm.engine.waiting import Need, saying_what_is_missing
 from gwm.formats.checkpoints import CHECKPOINTS
 from gwm.io.arrow import arrow_filesystem
 from gwm.training.batches import Share
+from gwm.training.claim import WorkerGroup, claiming
 from gwm.training.log import Event
 from gwm.training.ranks import Ranks
 from gwm.training.sample_cache import shared_by_machine
@@ -116,7 +119,7 @@ class RayRanks(Ranks):
 def train_rank(job: "WorkerJob | ray.ObjectRef[WorkerJob]") -> None:
     """Trains one rank. The index and the initial segmenter come through Ray's object store, once for each machine."""
     fetched = job if isinstance(job, WorkerJob) else ray.get(job)
-    fetched.events.put({"placed": True})
+    fetched.events.put({"placed": ray.util.get_current_placement_group()})
     report_from_worker()
     fetched.train(RayRanks(fetched.events))
 
@@ -133,37 +136,33 @@ def train_on_ray(job: WorkerJob) -> None:
             return
 
 
-def _placement_test(need: Need) -> Callable[[], bool]:
-    """Returns a test of whether a training that starts after this call has had its resources, or is yet to ask."""
-    earlier = {*ray.util.placement_group_table()}
-
-    def is_placed() -> bool:
-        groups = [
-            group
-            for name, group in ray.util.placement_group_table().items()
-            if name not in earlier and len(group["bundles"]) == need.num_workers
-        ]
-        # Ray Train replaces a group whose workers were too slow to start, and one that has waited for a minute.
-        return not groups or any(group["stats"]["end_to_end_creation_latency_ms"] for group in groups)
-
-    return is_placed
+def _need(job: WorkerJob) -> Need:
+    worker = job.config.placement.train_worker
+    return Need("training", job.config.num_workers, worker.num_cpus or 1.0, worker.num_gpus or 0.0)
 
 
 def _train(job: WorkerJob) -> None:
     """Starts the workers, which go on from the last checkpoint, and passes their events on until they end."""
+    group = WorkerGroup(_need(job))
+    with claiming(group), saying_what_is_missing(lambda: [group.need], group.is_placed) as has_begun:
+        _run_workers(job, has_begun)
+
+
+def _run_workers(job: WorkerJob, has_begun: Flag) -> None:
     mailbox = ClusterMailbox()
-    worker = job.config.placement.train_worker
-    need = Need("training", job.config.num_workers, worker.num_cpus or 1.0, worker.num_gpus or 0.0)
-    is_placed = _placement_test(need)
     fit = in_background(trainer(replace(job, events=mailbox)))
-    is_stepping = False
+    placement_group, is_stepping = None, False
     try:
-        with saying_what_is_missing(lambda: [need], is_placed) as has_begun:
-            for event in poll_events(mailbox, fit):
-                has_begun.set()
-                if any(kind in event for kind in STEP_EVENTS):
-                    is_stepping = True
-                job.events.put(event)
+        for event in poll_events(mailbox, fit):
+            has_begun.set()
+            placement_group = event.get("placed", placement_group)
+            if any(kind in event for kind in STEP_EVENTS):
+                is_stepping = True
+            job.events.put(event)
+    except RayActorError:  # Ray Train's controller has died, and its group would last as long as this process
+        if placement_group is not None:
+            ray.util.remove_placement_group(placement_group)
+        raise
     except KeyboardInterrupt:
         with suppress(Exception):  # the same signal may have ended Ray
             mailbox.ask_to_stop()
@@ -184,6 +183,18 @@ def _wait_for_checkpoint(mailbox: ClusterMailbox, fit: Future[None]) -> Event | 
     return None
 
 
+class _Trainer(TorchTrainer):
+    """A trainer without Ray Train's `PlacementGroupCleaner`.
+
+    That actor is detached, and on a cluster without a dashboard it outlives a killed driver for ever. Ray removes the
+    placement group of a killed driver without it.
+    """
+
+    def _create_default_callbacks(self) -> list[Any]:
+        callbacks = super()._create_default_callbacks()
+        return [each for each in callbacks if type(each).__name__ != "PlacementGroupCleanerCallback"]
+
+
 def trainer(job: WorkerJob) -> TorchTrainer:
     """Returns a Ray trainer for a job, which restarts the ranks when one dies or its machine is preempted.
 
@@ -191,15 +202,16 @@ def trainer(job: WorkerJob) -> TorchTrainer:
     every rerun.
     """
     config = job.config
-    worker = config.placement.train_worker
-    gpus = {"GPU": worker.num_gpus} if worker.num_gpus else {}
+    need = _need(job)
     filesystem, path = arrow_filesystem(config.output)
-    return TorchTrainer(
+    kind = _Trainer if ray_hooks.OF_TRAININGS.are_there() else TorchTrainer
+    return kind(
         partial(train_rank, ray.put(job)),
         scaling_config=ScalingConfig(
             num_workers=config.num_workers,
-            use_gpu=bool(worker.num_gpus),
-            resources_per_worker={"CPU": worker.num_cpus or 1.0} | gpus,
+            use_gpu=bool(need.num_gpus),
+            resources_per_worker=need.of_each(),
+            label_selector=need.label_selector() or None,
         ),
         run_config=RunConfig(
             name=CHECKPOINTS,

@@ -1,6 +1,7 @@
 """What becomes of a job whose workers die or hang, on a real Ray."""
 
 import os
+import re
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -116,9 +117,15 @@ def test_an_actor_that_cannot_start_ends_the_job_and_is_named() -> None:
     assert sentence_of(FailsToStart()) == "A worker could not start: KeyError: 'blocks'."
 
 
-def test_a_worker_that_dies_once_loses_nothing(tmp_path: Path) -> None:
+def test_a_worker_that_dies_once_loses_nothing_and_gets_one_plain_line(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     assert sorted(five_by(CrashOnce(tmp_path))) == list(range(5))
     assert (tmp_path / "crashed").exists()
+    said = capfd.readouterr()
+    assert not said.out
+    (line,) = (line for line in said.err.splitlines() if "lost" in line)
+    assert re.fullmatch(r"gwm: a Ray worker was lost \(process \d+ on \S+\)\. Its .* is repeated\.", line)
 
 
 @pytest.mark.slow
@@ -145,6 +152,8 @@ def test_a_stage_without_a_worker_is_named() -> None:
     )
     sentence = str(failure_sentence(ExecutionTimeoutError(report)))
     assert "(placement.no_progress_timeout_s): estimate_flow gets no worker" in sentence
+    of_training = str(unwrap(ExecutionTimeoutError(report), has_timeout_option=False))
+    assert of_training.startswith("The job made no progress for 8 s: estimate_flow gets no worker.")
 
 
 def test_workers_on_another_python_are_named_by_what_they_lack() -> None:

@@ -5,7 +5,6 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
@@ -26,6 +25,7 @@ from gwm.engine.run import uses_ray
 from gwm.engine.waiting import Need
 from gwm.engine.workload import Workload
 from gwm.training import on_ray
+from gwm.training.claim import WorkerGroup
 
 TOO_SLOW = ActorUnschedulableError("Could not create the actor because worker startup repeatedly failed.")
 
@@ -130,24 +130,35 @@ def test_a_training_is_started_again_a_few_times_and_only_for_slow_workers(
 
 
 @pytest.mark.parametrize(
-    ("num_cpus", "creation_ms", "cause"),
+    ("num_cpus", "states", "said"),
     [
-        (1, [0], "waiting for machines"),
-        (2, [0], "waiting for free resources"),
-        (2, [5], "waiting for the workers of training to start"),
-        (2, [5, 0], "waiting for the workers of training to start"),
+        (1, ["PENDING"], "gwm: waiting for machines"),
+        (2, ["PENDING"], ""),  # its share names those who hold the CPUs
+        (2, ["CREATED"], "gwm: waiting for the workers of training to start"),
+        (2, ["REMOVED", "CREATED"], "gwm: waiting for the workers of training to start"),
     ],
 )
 def test_a_waiting_training_does_not_blame_others_for_the_cpus_that_it_holds(
-    num_cpus: int, creation_ms: list[int], cause: str, monkeypatch: pytest.MonkeyPatch
+    num_cpus: int, states: list[str], said: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def group(latency_ms: int) -> dict[str, Any]:
-        return {"bundles": {0: {}, 1: {}}, "stats": {"end_to_end_creation_latency_ms": latency_ms}}
+    def group(number: int, job_id: str, state: str) -> dict[str, Any]:
+        return {f"{number:028x}{job_id}": {"bundles": {0: {"CPU": 1.0}, 1: {"CPU": 1.0}}, "state": state}}
 
-    groups, need = {"of another training": group(7)}, Need("training", 2, 1, 0)
-    monkeypatch.setattr(ray, "util", SimpleNamespace(placement_group_table=lambda: groups))
+    own_job, other_job = "01000000", "02000000"
+    groups, need = group(9, own_job, "CREATED"), Need("training", 2, 1, 0)
+    monkeypatch.setattr(ray.util, "placement_group_table", lambda: groups)
+    monkeypatch.setattr(ray, "get_runtime_context", lambda: Mock(get_job_id=lambda: own_job))
     monkeypatch.setattr(waiting, "machines", lambda: [{"CPU": num_cpus}])
-    monkeypatch.setattr(waiting, "free_resources", dict)
-    is_placed = on_ray._placement_test(need)
-    groups |= {str(number): group(latency_ms) for number, latency_ms in enumerate(creation_ms)}
-    assert cause in waiting._missing([need], is_placed, is_late=True)
+    watched = WorkerGroup(need)
+    groups |= group(8, other_job, "CREATED")
+    for number, state in enumerate(states):
+        groups |= group(number, own_job, state)
+    message = waiting._missing([need], watched.is_placed, is_late=True)
+    assert message.startswith(said) if said else not message
+
+
+def test_a_training_starts_no_actor_that_outlives_its_driver() -> None:
+    def callbacks(kind: Any) -> set[str]:
+        return {type(each).__name__ for each in kind(lambda: None)._create_default_callbacks()}
+
+    assert callbacks(on_ray.TorchTrainer) - callbacks(on_ray._Trainer) == {"PlacementGroupCleanerCallback"}

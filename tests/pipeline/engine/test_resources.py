@@ -15,7 +15,14 @@ from gwm.commands.segment import segment
 from gwm.commands.train import train
 from gwm.common import local_ray
 from gwm.common.errors import GwmError
-from gwm.common.placement import AdaptPlacement, SegmentPlacement, StagePlacement, TaskPlacement
+from gwm.common.placement import (
+    AdaptPlacement,
+    SegmentPlacement,
+    StagePlacement,
+    TaskPlacement,
+    TrainPlacement,
+    WorkerPlacement,
+)
 from gwm.config import (
     AdaptConfig,
     EstimateFlowConfig,
@@ -25,6 +32,7 @@ from gwm.config import (
     TrainConfig,
 )
 from gwm.engine import resources as found_resources
+from gwm.engine.gpu_machines import MARK
 from gwm.engine.pools import Pool
 from gwm.engine.resources import Machines, flow_network, network_stage, say_device, torch_device, with_devices
 from gwm.extras.demo.scenes import render_scene, write_davis_layout
@@ -32,6 +40,7 @@ from gwm.extras.evaluate.evaluate import evaluate
 from gwm_model import load_segmenter
 
 CPUS, GPUS = [{"CPU": 2.0}], [{"CPU": 4.0}, {"CPU": 16.0, "GPU": 2.0}]
+GPU_MACHINE = {"CPU": 11.0, "GPU": 1.0, MARK: 1.0}
 Claim = Callable[..., None]
 
 
@@ -88,7 +97,7 @@ def test_every_network_gets_gpus_where_there_are_any(page: Any, run_of: Any, mac
     machines(GPUS)
     _, place = network_stage(run_of(page))
     assert (place.num_gpus, torch_device(place)) == ({train: 1, segment: 0.25}.get(page, 0.5), "cuda")
-    assert place.num_cpus == {train: 8, segment: 1}.get(page, 2)
+    assert place.num_cpus == {train: 5, segment: 1}.get(page, 2)
     if page is not train:
         words = Pool.of(place).options()
         assert (words["compute"], words["num_gpus"], words["num_cpus"]) == (
@@ -210,22 +219,43 @@ def test_what_is_stated_wins(run_of: Any, machines: Claim) -> None:
 
 
 @pytest.mark.parametrize(
-    ("resources", "num_workers", "num_cpus"),
+    ("resources", "options", "is_alone", "num_cpus"),
     [
-        (CPUS, 1, 2),
-        (CPUS, 2, 1),
-        (CPUS, 4, 1),
-        ([{"CPU": 64.0}], 1, 8),
-        ([{"CPU": 6.0}] * 2, 4, 3),
-        (GPUS, 2, 8),
+        (CPUS, {}, True, 2),
+        (CPUS, {"num_workers": 2}, True, 1),
+        ([{"CPU": 12.0}], {"num_workers": 4}, True, 3),
+        ([{"CPU": 16.0, "GPU": 2.0}], {"num_workers": 2}, True, 8),
+        (CPUS, {}, False, 1),
+        (CPUS, {"num_workers": 4}, False, 1),
+        ([{"CPU": 64.0}], {}, False, 8),
+        ([{"CPU": 6.0}] * 4, {"num_workers": 4}, False, 3),
+        (GPUS, {"num_workers": 2}, False, 5),
+        ([GPU_MACHINE] * 8, {"num_workers": 8}, False, 8),
+        ([{"CPU": 4.0}, GPU_MACHINE], {"device": "cpu"}, False, 2),
     ],
 )
-def test_training_workers_share_the_cpus(
-    resources: Machines, num_workers: int, num_cpus: int, machines: Claim
+def test_training_workers_share_the_cpus_of_their_machine_or_half_of_a_cluster(
+    resources: Machines, options: dict[str, Any], is_alone: bool, num_cpus: int, machines: Claim
 ) -> None:
-    machines(resources)
-    config = with_devices(TrainConfig(flow="f", output="o", num_workers=num_workers))
+    machines(resources, is_alone=is_alone)
+    config = with_devices(TrainConfig(flow="f", output="o", **options))
     assert config.placement.train_worker.num_cpus == num_cpus
+
+
+@pytest.mark.parametrize("is_alone", [True, False])
+def test_training_workers_that_could_share_a_gpu_are_refused(is_alone: bool, machines: Claim) -> None:
+    def placed(num_workers: int, num_gpus: float) -> float | None:
+        placement = TrainPlacement(train_worker=WorkerPlacement(num_gpus=num_gpus))
+        config = TrainConfig(flow="f", output="o", num_workers=num_workers, placement=placement)
+        return with_devices(config).placement.train_worker.num_gpus
+
+    machines([{"CPU": 16, "GPU": 2}], is_alone=is_alone)
+    for num_gpus in (0.5, 0.25):
+        with pytest.raises(
+            GwmError, match=r"cannot share a GPU, .* give placement.train_worker.num_gpus=1\.$"
+        ):
+            placed(2, num_gpus)
+    assert [placed(1, 0.5), placed(2, 0.75), placed(2, 1), placed(2, 0)] == [0.5, 0.75, 1, 0]
 
 
 @pytest.mark.parametrize(
@@ -234,6 +264,7 @@ def test_training_workers_share_the_cpus(
         (CPUS, "auto", "gwm: computing on 2 CPUs; no GPU was found (device=cuda requires one).\n"),
         (GPUS, "auto", "gwm: computing on 2 GPUs (device=cpu uses the CPUs).\n"),
         (GPUS, "cpu", "gwm: computing on 20 CPUs.\n"),
+        ([*CPUS, GPU_MACHINE], "cpu", "gwm: computing on 2 CPUs.\n"),
     ],
 )
 def test_where_it_computes_is_said_once(
