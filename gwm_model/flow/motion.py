@@ -50,10 +50,7 @@ class Basis(NamedTuple):
 @lru_cache(maxsize=8)
 @torch.inference_mode(False)  # a later training could not use tensors of that mode
 def motion_basis(motion: Motion, height: int, width: int, device: torch.device, dtype: torch.dtype) -> Basis:
-    """Returns the polynomial terms of `motion` on a pixel grid. Raises ValueError for an unknown motion.
-
-    Recent results are cached. The CUDA graph of a training step relies on this, as it reads them at their old address.
-    """
+    """Returns the polynomial terms of `motion` on a pixel grid. Raises ValueError for an unknown motion."""
     if motion not in NUM_TERMS:
         raise ValueError(f"motion is one of {', '.join(NUM_TERMS)}, not {motion!r}.")
     x, y = pixel_grid(height, width, device=device).flatten(1)

@@ -1,68 +1,33 @@
 """Training steps as CUDA graphs, without a GPU: a tape of the operations stands in for the graph."""
 
-from collections.abc import Callable
-from contextlib import nullcontext
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
 import pytest
 import torch
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves
 
 from gwm_model.config import BackboneConfig, ObjectiveConfig, Precision, SegmenterConfig
+from gwm_model.flow.motion import motion_basis, unexplained_energy
+from gwm_model.learning import cuda_graphs
 from gwm_model.learning.cuda_graphs import GraphedBackpropagation
 from gwm_model.learning.pseudo_labels import NO_LABEL, SURE
 from gwm_model.learning.training import SegmenterLoss, TrainBatch, backpropagate
 from gwm_model.networks.segmenter import Segmenter, build_segmenter
+from tests.helpers.taped_graphs import Tape, taped_graphs
 
 VIT = BackboneConfig(name="vit_tiny_patch16_224", weights="none", blocks=(1, 2))
 SIZE = {"height_px": 64, "width_px": 96, "hidden_channels": 8}
 MASKFORMER = SegmenterConfig(**SIZE, backbone=VIT, decoder_layers=1)
 RESIDUAL = SegmenterConfig(**SIZE, backbone=VIT, architecture="residual")
 UNET = SegmenterConfig(**SIZE, architecture="unet")
-WAITS = {torch.Tag.data_dependent_output, torch.Tag.dynamic_output_shape}
-AND_WAIT = (torch.ops.aten._linalg_check_errors.default, torch.ops.aten.lift_fresh.default)
-WAITS_NOT = torch.ops.aten.index.Tensor  # by numbers; by a mask it would
-
-
-class Tape(TorchDispatchMode):
-    """Repeats what it has recorded in the same memory, as a CUDA graph does.
-
-    It refuses what cannot be recorded on a GPU: results that Python must see, and tensors made of Python's numbers.
-    """
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.operations: list[tuple[Callable[..., Any], Any, Any, Any]] = []
-
-    def __torch_dispatch__(self, function: Any, types: object, args: Any = (), kwargs: Any = None) -> Any:
-        assert function is WAITS_NOT or (function not in AND_WAIT and not WAITS & {*function.tags})
-        result = function(*args, **(kwargs or {}))
-        self.operations.append((function, args, kwargs or {}, result))
-        return result
-
-    @torch.no_grad()
-    def replay(self) -> None:
-        for function, args, kwargs, result in self.operations:
-            again = tree_leaves(function(*args, **kwargs))
-            for place, tensor in zip(tree_leaves(result), again, strict=True):
-                if isinstance(place, torch.Tensor) and place.data_ptr() != tensor.data_ptr():
-                    place.detach().copy_(tensor.view_as(place))  # it may have been squeezed since
 
 
 @pytest.fixture
-def tapes(monkeypatch: pytest.MonkeyPatch) -> list[Tape]:
+def tapes() -> Iterator[list[Tape]]:
     """Those made in the place of CUDA graphs."""
-    made: list[Tape] = []
-    fork_rng = torch.random.fork_rng
-    monkeypatch.setattr(torch.random, "fork_rng", lambda _: fork_rng([]))
-    monkeypatch.setattr(torch.cuda, "CUDAGraph", lambda: made.append(Tape()) or made[-1])
-    monkeypatch.setattr(torch.cuda, "graph", lambda tape, **_: tape)
-    monkeypatch.setattr(torch.cuda, "stream", nullcontext)
-    for name in ("Stream", "synchronize"):
-        monkeypatch.setattr(torch.cuda, name, lambda _: None)
-    return made
+    with taped_graphs() as made:
+        yield made
 
 
 def batch(seed: int, progress: float = 0.0, count: int = 2) -> TrainBatch:
@@ -86,7 +51,7 @@ def batch(seed: int, progress: float = 0.0, count: int = 2) -> TrainBatch:
 def test_recorded_steps_are_those_of_the_usual_way(
     config: SegmenterConfig, kind: Any, precision: Precision, tapes: list[Tape]
 ) -> None:
-    """Bit for bit, dropout too, while weights change; one recording without self-training, and one with it."""
+    """Bit for bit, dropout too, while weights change; one recording for each shape, and one with self-training."""
     module = SegmenterLoss(Segmenter(config), ObjectiveConfig(kind=kind)).train()
     trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
     graphed = GraphedBackpropagation()
@@ -101,7 +66,45 @@ def test_recorded_steps_are_those_of_the_usual_way(
         with torch.no_grad():
             for parameter in trained:
                 parameter -= 0.01 * parameter.grad.sign()
-    assert len(tapes) == 2
+    assert [tape.num_replays for tape in tapes] == [3, 1, 2]
+
+
+class FittedFlow(torch.nn.Module):
+    """The least of a network whose loss reads the cached terms of the motion model."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.scale = torch.nn.Parameter(torch.ones(1))
+
+    def forward(self, given: TrainBatch) -> torch.Tensor:
+        return (self.scale * unexplained_energy(given.flow[:, 0])).sum()
+
+
+def test_a_recorded_step_keeps_the_tensors_that_a_cache_drops(tapes: list[Tape]) -> None:
+    module, graphed = FittedFlow(), GraphedBackpropagation()
+    graphed(module, batch(0), "float32")
+    motion_basis.cache_clear()
+    assert torch.equal(graphed(module, batch(1), "float32"), backpropagate(module, batch(1), "float32"))
+    assert [tape.num_replays for tape in tapes] == [2]
+
+    motion_basis.cache_clear()
+    (step,) = graphed._steps.values()
+    step._read.clear()
+    with pytest.raises(AssertionError, match="reads freed memory"):
+        graphed(module, batch(1), "float32")
+
+
+def test_graphs_share_their_memory_and_further_shapes_go_the_usual_way(
+    tapes: list[Tape], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    frame_bytes = sum(tensor.nbytes for tensor in batch(0, count=1).tensors())
+    monkeypatch.setattr(cuda_graphs, "MAX_KEPT_BYTES", 3 * frame_bytes)
+    module, graphed = FittedFlow(), GraphedBackpropagation()
+    for seed, count in enumerate([1, 2, 3, 1, 4, 2]):
+        given = batch(seed, count=count)
+        assert torch.equal(graphed(module, given, "float32"), backpropagate(module, given, "float32"))
+    assert [tape.num_replays for tape in tapes] == [2, 2]
+    assert len({(tape.memory_pool, tape.stream) for tape in tapes}) == 1
 
 
 def test_where_recording_fails_training_goes_the_usual_way_and_says_so_once(

@@ -3,7 +3,7 @@
 Tensors stay in this machine's memory, and each storage knows on which device it would lie. Operations on tensors of two
 devices fail as they would on a GPU, and whatever makes the program wait for the GPU is counted with its line. CUDA's
 autocast becomes the CPU's, which lowers the same products but keeps other operations in float32. What cannot be seen
-here is a kernel that lacks a type, too little memory, a recorded CUDA graph, and NCCL.
+here is a kernel that lacks a type, too little memory, and NCCL. `taped_graphs.py` adds CUDA graphs.
 """
 
 import sys

@@ -4,10 +4,13 @@ from collections import Counter
 from dataclasses import replace
 from itertools import chain, groupby
 
+import cv2
 import numpy as np
 import pytest
 
 from gwm.commands.train import train
+from gwm.common import torch_setup
+from gwm.common.placement import TrainPlacement, WorkerPlacement
 from gwm.config import TrainConfig
 from gwm.extras.demo.scenes import render_scene, write_video
 from gwm.formats.flow_reader import FrameReader, open_flow_dataset
@@ -17,9 +20,13 @@ from gwm.training.order import batches_of_one_shape
 from gwm.training.sample_cache import SampleCache, nameless_file
 from gwm_model import load_segmenter
 from gwm_model.config import SegmenterConfig
+from gwm_model.learning import cuda_graphs
 from gwm_model.networks.segmenter import build_segmenter
+from gwm_model.stills import SHAPES
 from tests.helpers import default_model
+from tests.helpers.pretended_gpu import pretended_gpu
 from tests.helpers.stages import StagesOfPrepare
+from tests.helpers.taped_graphs import taped_graphs
 
 
 def regrouped(shape_by_frame: list[int], num_epochs: int, seed: int) -> list[list[int]]:
@@ -86,6 +93,40 @@ def test_batches_of_mixed_shapes_depend_neither_on_the_workers_nor_on_an_interru
     assert {batch.shape[2] > batch.shape[3] for batch in whole} == {True, False}
     for found, expected in zip(images(5, Share(rank=1, world_size=2)), whole[5:], strict=True):
         assert np.array_equal(found, expected[1::2])
+
+
+@pytest.mark.slow
+def test_with_twelve_shapes_the_pretended_gpu_replays_every_step(
+    stages: StagesOfPrepare, train_config: TrainConfig, one_process, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The cache of the motion model holds fewer shapes, and a tape refuses to read freed memory."""
+    (stages.folder / "videos").mkdir(exist_ok=True)
+    frames = render_scene(0, num_frames=26, height_px=64, width_px=96).frames
+    usual_shape = 0.316  # too far from all of SHAPES for their frames to be stretched to it
+    for shape, num_frames in {usual_shape: 26, **dict.fromkeys(SHAPES, 2)}.items():
+        size = 2 * round(64 / shape**0.5), 2 * round(64 * shape**0.5)
+        video = np.stack([cv2.resize(frame, size) for frame in frames[:num_frames]])
+        write_video(stages.folder / f"videos/{shape:.3f}.mp4", video)
+    stages.run(prepared := stages.config())
+    config = replace(
+        train_config,
+        flow=prepared.output,
+        segmenter=replace(train_config.segmenter, height_px=80, width_px=160),
+        num_steps=24,
+        batch_size=2,
+        checkpoint_every_steps=24,
+        picture_every_steps=24,
+        placement=TrainPlacement(train_worker=WorkerPlacement(num_cpus=0.5, num_gpus=1)),
+    )
+    monkeypatch.setattr(torch_setup, "usable_gpus", lambda: 1)
+    monkeypatch.setattr(cuda_graphs, "WARMUP_STEPS", 1)
+    monkeypatch.setattr(cuda_graphs, "SELF_TRAINING_FROM", 0.0)
+    monkeypatch.setattr("gwm_model.learning.training.SELF_TRAINING_FROM", 0.0)
+    monkeypatch.setattr("gwm.training.validation.MAX_HELD_OUT_FRAMES", 0)
+    with pretended_gpu(), taped_graphs() as tapes:
+        events = one_process.train(config)
+    assert (len(tapes), sum(tape.num_replays for tape in tapes)) == (12, 24)
+    assert events[-1]["state"].bad_batches == 0
 
 
 @pytest.mark.usefixtures("without_ray", "dinov2_weights")
