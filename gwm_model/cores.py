@@ -1,5 +1,6 @@
 """Runs work in parallel on CPUs with one item per core, because threads that share a small item mostly wait."""
 
+import atexit
 import os
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -22,6 +23,8 @@ MOST_AT_ONCE = 8
 
 _dividing = Lock()
 """Held while torch's thread count is lowered, because a second caller would restore the lowered count afterwards."""
+_undivided_threads: int | None = None
+"""torch's thread count before it was lowered, while `_dividing` is held."""
 
 
 def survive_fork(device: str = "cpu") -> None:
@@ -35,6 +38,32 @@ def survive_fork(device: str = "cpu") -> None:
                 'A forked process cannot use the GPU: start it by multiprocessing.get_context("spawn").'
             )
         torch.set_num_threads(1)
+
+
+# Once torch's thread count has been set, a forked process crashes at its exit, unless it has set the count again.
+atexit.register(survive_fork)
+
+
+def lock_for_forks() -> Lock:
+    """Returns a lock for which a fork waits, since no thread of the child would release it."""
+    lock = Lock()
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(before=lock.acquire, after_in_parent=lock.release, after_in_child=lock.release)
+    return lock
+
+
+def flushes_denormals() -> bool:
+    """Returns whether this thread rounds denormal numbers to zero, which torch can set but not tell."""
+    return not (torch.tensor(1e-30, dtype=torch.float32, device="cpu") * 1e-10).item()
+
+
+def shared_pool_threads() -> int:
+    """Returns the size of a thread pool that items share while they run in parallel; torch gives each its own.
+
+    That is all cores, unless the caller has only one.
+    """
+    num_threads = torch.get_num_threads()
+    return 1 if num_threads == 1 else _undivided_threads or num_threads
 
 
 def in_lists(given: Iterable[Given], size: int) -> Iterator[list[Given]]:
@@ -52,6 +81,7 @@ def chained_on_all_cores(
     compute: Callable[[Given], Iterable[Made]], given: Iterable[Given]
 ) -> Iterator[Made]:
     """Runs the generator `compute` on items in parallel threads; yields all results in order, as they get ready."""
+    global _undivided_threads
     every, num_threads = [*given], torch.get_num_threads()
     at_once = min(len(every), num_threads, MOST_AT_ONCE)
     if at_once < 2 or not _dividing.acquire(blocking=False):
@@ -67,6 +97,7 @@ def chained_on_all_cores(
         finally:
             results.put(None)
 
+    _undivided_threads = num_threads
     torch.set_num_threads(num_threads // at_once)  # new threads take it over
     threads, is_over = ThreadPoolExecutor(at_once), Event()
     try:
@@ -80,6 +111,7 @@ def chained_on_all_cores(
         is_over.set()
         threads.shutdown(cancel_futures=True)
         torch.set_num_threads(num_threads)
+        _undivided_threads = None
         _dividing.release()
 
 

@@ -10,7 +10,6 @@ without calibration, has 185 MB, and compiles for seconds.
 
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from functools import cache
-from threading import Lock
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -20,6 +19,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 
+from gwm_model.cores import lock_for_forks
 from gwm_model.networks.attention import self_attention
 from gwm_model.networks.int8 import version_of
 from gwm_model.networks.onnx_graph import PORTABLE_OPSETS, GraphWriter, RunnableGraph
@@ -37,7 +37,7 @@ Blocks = Callable[[Tensor], list[Tensor]]
 
 _graphs = WeakKeyDictionary[nn.Module, dict[Hashable, tuple[object, RunnableGraph]]]()
 """Each network's graphs by their names, with the version of its weights. Inside it, they would be copied with it."""
-_lock = Lock()
+_lock = lock_for_forks()
 
 
 def in_int8(

@@ -3,16 +3,20 @@
 torch's own exporter would take several seconds in every process.
 """
 
+import ctypes
+import os
 import re
 from collections.abc import Mapping
-from threading import Lock
 from typing import Any
+from weakref import WeakSet
 
 import onnx
 import onnxruntime
 import torch
 from onnx import helper, numpy_helper
 from torch import Tensor
+
+from gwm_model.cores import flushes_denormals, lock_for_forks, shared_pool_threads
 
 PORTABLE_OPSETS = {"": 17}
 IR_VERSION = 8
@@ -22,7 +26,8 @@ FATAL_ONLY = 4
 NO_MEMORY = re.compile(r"Failed to allocate memory|bad[_ ]alloc")
 """What ONNX Runtime says when memory runs out. Its errors have no class for that."""
 
-_opening = Lock()
+_opening = lock_for_forks()
+_open_sessions = WeakSet[onnxruntime.InferenceSession]()
 
 
 class GraphWriter:
@@ -80,7 +85,10 @@ class GraphWriter:
 
 
 class RunnableGraph:
-    """Runs a graph of one input on a CPU, with as many threads as torch has at that time."""
+    """Runs a graph of one input on a CPU, with as many threads as torch has at that time.
+
+    Callers that run in parallel share one session, and so its threads and its copy of the weights.
+    """
 
     def __init__(self, model: onnx.ModelProto) -> None:
         self._serialised = bytes(model.SerializeToString())
@@ -94,7 +102,7 @@ class RunnableGraph:
         """Returns the graph's outputs. Raises MemoryError if memory runs out."""
         given = values.detach().float().contiguous().numpy()
         try:
-            outputs = self._session(torch.get_num_threads()).run(None, {self._input: given})
+            outputs = self._session(shared_pool_threads()).run(None, {self._input: given})
         except Exception as error:
             if NO_MEMORY.search(str(error)):
                 raise MemoryError("ONNX Runtime can't allocate memory") from error
@@ -104,14 +112,30 @@ class RunnableGraph:
     def _session(self, num_threads: int) -> onnxruntime.InferenceSession:
         with _opening:
             if num_threads not in self._sessions:
-                options = onnxruntime.SessionOptions()
-                options.intra_op_num_threads = num_threads
-                options.log_severity_level = FATAL_ONLY
-                # A block that is planned for each shape of input is no faster, and costs a large image another GiB.
-                options.enable_mem_pattern = False
-                # Threads that spin between images would take the cores from decoding and masks.
-                options.add_session_config_entry("session.force_spinning_stop", "1")
-                self._sessions[num_threads] = onnxruntime.InferenceSession(
-                    self._serialised, options, providers=["CPUExecutionProvider"]
-                )
+                self._sessions[num_threads] = _opened(self._serialised, num_threads)
             return self._sessions[num_threads]
+
+
+def _opened(model: bytes, num_threads: int) -> onnxruntime.InferenceSession:
+    options = onnxruntime.SessionOptions()
+    options.intra_op_num_threads = num_threads
+    options.log_severity_level = FATAL_ONLY
+    # A block that is planned for each shape of input is no faster, and costs a large image another GiB.
+    options.enable_mem_pattern = False
+    # Threads that spin between images would take the cores from decoding and masks.
+    options.add_session_config_entry("session.force_spinning_stop", "1")
+    flushes = flushes_denormals()
+    session = onnxruntime.InferenceSession(model, options, providers=["CPUExecutionProvider"])
+    torch.set_flush_denormal(flushes)  # a process's first session turns it off in this thread
+    _open_sessions.add(session)
+    return session
+
+
+def _never_close_sessions() -> None:
+    """Keeps a forked process's inherited sessions beyond its exit. Closing one would wait for the parent's threads."""
+    for session in _open_sessions:
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(session))
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_never_close_sessions)

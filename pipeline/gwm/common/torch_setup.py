@@ -74,8 +74,10 @@ def keeping_torch_settings() -> Iterator[None]:
     """Restores the caller's torch settings on exit: thread count, random state, denormal flushing and CUDA's flags."""
     import torch
 
+    from gwm_model.cores import flushes_denormals
+
     num_threads = torch.get_num_threads()
-    flushes = not (torch.tensor(1e-30, dtype=torch.float32, device="cpu") * 1e-10).item()
+    flushes = flushes_denormals()
     uses_tf32 = torch.backends.cudnn.conv.fp32_precision == "tf32"  # type: ignore[attr-defined]
     multiplies_in_tf32 = torch.backends.cuda.matmul.fp32_precision == "tf32"
     uses_cudnn_attention = torch.backends.cuda.cudnn_sdp_enabled()  # type: ignore[no-untyped-call]

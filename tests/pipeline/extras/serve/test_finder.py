@@ -193,3 +193,24 @@ for loads in (False, True):
     subprocess.run(
         [sys.executable, "-c", program, tiny_model], check=True, env=os.environ | {"OMP_NUM_THREADS": "2"}
     )
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("dinov2_weights")
+def test_a_process_that_is_forked_after_int8_answers_and_exits() -> None:
+    program = """
+import os, signal, sys, gwm, numpy, torch
+torch.set_num_threads(4)
+find = gwm.load(precision="int8", device="cpu")
+image = numpy.random.default_rng(0).integers(0, 255, (60, 80, 3), "uint8")
+shape = find(image).mask.shape
+for is_idle in (False, True):
+    if os.fork() == 0:
+        signal.alarm(300)  # ends a child that hangs
+        assert is_idle or find(image).mask.shape == shape
+        sys.exit(0)
+    assert os.wait()[1] == 0
+"""
+    subprocess.run(
+        [sys.executable, "-c", program], check=True, env=os.environ | {"OMP_WAIT_POLICY": "PASSIVE"}
+    )
