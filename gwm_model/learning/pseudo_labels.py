@@ -1,7 +1,9 @@
-"""The cross-entropy and Dice loss against pseudo-labels, which the default head adds to the motion loss.
+"""The targets that the default head takes from pseudo-labels, and its cross-entropy and Dice loss against them.
 
-Its values were chosen on footage/tune, the six fixed cameras and the training videos of DAVIS.
+The values were chosen on footage/tune, the six fixed cameras, FBMS and the training videos of DAVIS.
 """
+
+from typing import NamedTuple
 
 import torch
 from jaxtyping import Float
@@ -14,6 +16,16 @@ NO_LABEL = -1
 """The value that fills the pseudo-label of a frame without flow."""
 SURE = 100
 """The largest value, since labels are in per cent."""
+LABELLED_MOTION = 4.0
+"""A cell that the labeller marks counts as moving from this multiple of the flow's noise, in squared pixels.
+
+Still things have up to about 4, and things a tenth as fast as the fastest 5 to 15."""
+UNLABELLED_MOTION = 30.0
+"""A salient cell counts as moving from this multiple even if the labeller misses it. Near scenery stays below."""
+MIN_NOISE = 5e-4
+"""The noise of the best flow, in squared pixels, which is added to the measured noise."""
+DOUBT = 0.6
+"""A salient cell that is not seen to move, but is not surely still either, loses this share of its confidence."""
 MAX_WEIGHT = 1.5
 """The weight of the pseudo-label loss in frames whose flow is only noise."""
 MIN_WEIGHT = 0.2
@@ -22,49 +34,79 @@ DICE_WEIGHT = 0.5
 """The weight of the Dice loss, without which small objects are learned last."""
 DICE_CELLS = 8.0
 """The smoothing of the Dice loss, for empty frames."""
-SLOW_SHARE = 0.2
-"""Beside clear motion, a cell keeps half of its label if its energy of motion is this share of the frame's mean."""
 SCENERY_WEIGHT = 0.5
 """The weight of the scenery's own term in `saliency_loss`."""
 
 
-def confirmed_by_flow(
-    labels: Float[Tensor, "B h w"], flow: Float[Tensor, "B G 2 H W"], energy: Float[Tensor, " B"]
-) -> Float[Tensor, "B h w"]:
-    """Lowers the pseudo-labels of cells that move like the background, in frames in which something clearly moves.
+class MotionTargets(NamedTuple):
+    """What the default head learns from a batch: which cells move, and how sure that is."""
 
-    The labeller also marks smoke and swaying crowds. A spare region would take them at no cost in the motion loss.
+    moving: Float[Tensor, "B h w"]
+    """The probability that a cell shows a moving object."""
+    confidence: Float[Tensor, "B h w"]
+    """The cell's weight in the loss, from 0 to 1."""
+    noise_share: Float[Tensor, " B"]
+    """1 for a frame whose flow is only noise, and nearly 0 for one with clear motion."""
+
+
+def motion_targets(
+    labels: Float[Tensor, "B h w"], prior: Float[Tensor, "B h w"], flow: Float[Tensor, "B G 2 H W"]
+) -> MotionTargets:
+    """Weighs pseudo-labels against the flow, and against the built-in model's logits `prior`.
+
+    Each cell's motion is compared with the flow's noise, and never with that of other objects. A cell is surely still
+    only if it stays within the noise although the flow is precise and shows something else in motion. That takes back
+    the label of a still thing. What is salient and clearly moves is an object, even where the labeller leaves a hole.
+
+    Any other salient cell is only not seen to move, and counts less. As the head sees no motion, it sums this evidence
+    over the whole video: a thing that moves in a third of its frames becomes an object in all of them.
     """
-    flows = F.interpolate(flow.flatten(0, 1), labels.shape[1:], mode="bilinear")
-    background = (1 - labels.clamp_min(0) / SURE).repeat_interleave(flow.shape[1], 0)
-    residuals = flows - fit_motion(background[:, None], flows)[:, 0]
-    cell_energy = residuals.square().view(len(flow), -1, *labels.shape[1:]).mean(1)
-    frame_energy = energy[:, None, None]
-    evidence = cell_energy / (cell_energy + SLOW_SHARE * frame_energy).clamp_min(1e-6)
-    noise_share = _noise_share(frame_energy)
-    return torch.where(labels == NO_LABEL, labels, labels * (noise_share + (1 - noise_share) * evidence))
+    labelled = labels.clamp_min(0) / SURE
+    saliency = prior.sigmoid()
+    motion, noise = _motion_and_noise(flow, background=(1 - labelled) * (1 - saliency))
+    energy = unexplained_energy(flow.flatten(0, 1)).view(len(flow), -1).mean(1)
+    noise_share = _is_subpixel(energy)
+
+    flow_is_telling = (1 - noise_share[:, None, None]) * _is_subpixel(noise)
+    surely_still = flow_is_telling * (1 - _exceeds(motion, LABELLED_MOTION * noise))
+    salient_and_moving = saliency.square() * _exceeds(motion, UNLABELLED_MOTION * noise)
+    moving = torch.maximum(labelled * (1 - surely_still), salient_and_moving)
+    not_seen_to_move = saliency * (1 - moving) * (1 - surely_still)
+    confidence = (2 * moving - 1).abs() * (1 - DOUBT * not_seen_to_move)
+    return MotionTargets(moving, confidence.masked_fill(labels == NO_LABEL, 0.0), noise_share)
 
 
-def energy_of_motion(flow: Float[Tensor, "B G 2 H W"]) -> Float[Tensor, " B"]:
-    """Returns each frame's mean squared flow that the camera's motion leaves unexplained."""
-    return unexplained_energy(flow.flatten(0, 1)).view(len(flow), -1).mean(1)
+def _motion_and_noise(
+    flow: Float[Tensor, "B G 2 H W"], background: Float[Tensor, "B h w"]
+) -> tuple[Float[Tensor, "B h w"], Float[Tensor, "B 1 1"]]:
+    """Returns each cell's squared flow against the camera, and its geometric mean over the `background`."""
+    weights = background[:, None] + 1e-3  # a close-up may have no background
+    flows = F.interpolate(flow.flatten(0, 1), background.shape[1:], mode="bilinear")
+    camera = fit_motion(weights.repeat_interleave(flow.shape[1], 0), flows)[:, 0]
+    motion = (flows - camera).square().view(len(flow), -1, *background.shape[1:]).mean(1)
+    mean_logarithm = (weights[:, 0] * (motion + 1e-5).log()).sum((1, 2)) / weights.sum((1, 2, 3))
+    return motion, mean_logarithm.exp()[:, None, None] + MIN_NOISE
 
 
-def _noise_share(energy: Tensor) -> Tensor:
-    """Returns 1 for a frame whose flow is only noise, and nearly 0 for one with clear motion."""
-    return NOISE_PX**2 / (energy + NOISE_PX**2)
+def _exceeds(values: Tensor, threshold: Tensor) -> Tensor:
+    """Returns a soft step from 0 to 1, which is a half at the threshold."""
+    return 1 - 1 / (1 + (values / threshold).square())
 
 
-def pseudo_label_loss(
-    logits: Float[Tensor, "B h w"], labels: Float[Tensor, "B h w"], energy: Float[Tensor, " B"]
-) -> Float[Tensor, ""]:
-    """Returns the batch's mean pseudo-label loss, in which confident cells and a low `energy_of_motion` weigh most."""
-    weight = MIN_WEIGHT + (MAX_WEIGHT - MIN_WEIGHT) * _noise_share(energy)
-    return torch.mean(weight * label_losses(logits, labels))
+def _is_subpixel(squared_px: Tensor) -> Tensor:
+    """Returns 1 for a squared flow far below NOISE_PX, and nearly 0 for one far above."""
+    return NOISE_PX**2 / (squared_px + NOISE_PX**2)
+
+
+def pseudo_label_loss(logits: Float[Tensor, "B h w"], targets: MotionTargets) -> Float[Tensor, ""]:
+    """Returns the batch's mean loss against its targets, in which frames without clear motion weigh most."""
+    frame_weights = MIN_WEIGHT + (MAX_WEIGHT - MIN_WEIGHT) * targets.noise_share
+    losses = _entropy_and_dice(logits, targets.moving, targets.confidence, DICE_CELLS)
+    return torch.mean(frame_weights * losses)
 
 
 def saliency_loss(
-    logits: Float[Tensor, "B K h w"], prior: Float[Tensor, "B h w"], labels: Float[Tensor, "B h w"]
+    logits: Float[Tensor, "B K h w"], prior: Float[Tensor, "B h w"], targets: MotionTargets
 ) -> Float[Tensor, ""]:
     """Returns the loss that keeps all regions but the background near the built-in model's logits `prior`.
 
@@ -75,7 +117,7 @@ def saliency_loss(
     saliency = prior.sigmoid()
     over_background = logits[:, 1:] - logits[:, :1]
     of_all_regions = label_losses(over_background.logsumexp(1), SURE * saliency).mean()
-    is_still = 1 - labels.clamp_min(0) / SURE
+    is_still = (1 - targets.moving) * targets.confidence
     of_scenery = F.binary_cross_entropy_with_logits(over_background[:, 0], saliency, is_still)
     return of_all_regions + SCENERY_WEIGHT * of_scenery
 

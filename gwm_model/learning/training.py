@@ -12,6 +12,7 @@ from jaxtyping import Float, Shaped
 from torch import Tensor, nn
 
 from gwm_model.config import ObjectiveConfig, OptimizerConfig, Precision
+from gwm_model.learning.moving_regions import balance_loss, masks_for_motion_loss
 from gwm_model.learning.objective import training_loss
 from gwm_model.learning.optimisation import (
     RATE_FACTOR,
@@ -24,9 +25,8 @@ from gwm_model.learning.optimisation import (
     update_weights,
 )
 from gwm_model.learning.pseudo_labels import (
-    confirmed_by_flow,
-    energy_of_motion,
     label_losses,
+    motion_targets,
     patch_label_losses,
     pseudo_label_loss,
     saliency_loss,
@@ -50,6 +50,8 @@ PROBE_OPTIMIZER = OptimizerConfig(learning_rate=1e-3, weight_decay=0.01)
 """The probes' own peak learning rate and weight decay. Those of a small head are far too high for them."""
 SALIENCY_WEIGHT = 0.4
 """The weight of `saliency_loss`, relative to that of the pseudo-labels."""
+BALANCE_WEIGHT = 0.04
+"""That of `balance_loss`. It is so small that two motions divide the regions, whatever their areas are."""
 POLY_POWER = 0.9
 """The exponent of the `poly` schedule, as in the paper's code."""
 POLY_START = 1e-6
@@ -128,11 +130,11 @@ class SegmenterLoss(nn.Module):
         prior = head.prior.linear(maps).float()  # the built-in model's logits
         base = enlarged(prior if head.probe is None else prior + head.probe(maps))
         logits = head.regions(maps, batch.images, base.detach()).float()  # the regions do not train the probe
-        loss = _motion_loss(logits.softmax(1), batch, self.objective)
         labels = batch.pseudo_labels
         if labels is not None and self.objective.pseudo_label_weight:
-            label_loss = _loss_against_labels(logits, enlarged(prior)[:, 0], labels, batch.flow)
-            loss = loss + self.objective.pseudo_label_weight * label_loss
+            loss = self._loss_with_labels(logits, enlarged(prior)[:, 0], labels, batch)
+        else:
+            loss = _motion_loss(logits.softmax(1), batch, self.objective)
         if head.probe is not None:
             loss = loss + PROBE_SCALE * self._probe_loss(head.probe, base, batch)
         if head.validation_probes is not None and labels is not None and batch.probe_weights is not None:
@@ -140,6 +142,25 @@ class SegmenterLoss(nn.Module):
             losses = patch_label_losses(prior + probes(maps), labels) * batch.probe_weights
             loss = loss + PROBE_SCALE * (losses.mean(0) + RIDGE * probes.penalty()).sum()
         return loss
+
+    def _loss_with_labels(
+        self,
+        logits: Float[Tensor, "B K h w"],
+        prior: Float[Tensor, "B h w"],
+        labels: Float[Tensor, "B h w"],
+        batch: TrainBatch,
+    ) -> Float[Tensor, ""]:
+        """Returns the motion loss, plus the losses that tie the regions to what moves and to the scenery."""
+        targets = motion_targets(labels, prior, batch.flow)
+        label_loss = pseudo_label_loss(moving_logits(logits), targets)
+        has_scenery = logits.shape[1] > 2
+        if has_scenery:
+            masks = masks_for_motion_loss(logits, targets.moving)
+            label_loss = label_loss + SALIENCY_WEIGHT * saliency_loss(logits, prior, targets)
+            label_loss = label_loss + BALANCE_WEIGHT * balance_loss(logits)
+        else:
+            masks = logits.softmax(1)
+        return _motion_loss(masks, batch, self.objective) + self.objective.pseudo_label_weight * label_loss
 
     def _probe_loss(
         self, probe: ObjectProbes, logits: Float[Tensor, "B 1 h w"], batch: TrainBatch
@@ -151,20 +172,6 @@ class SegmenterLoss(nn.Module):
         if batch.pseudo_labels is not None:
             loss = loss + label_losses(logits[:, 0], batch.pseudo_labels).mean()
         return loss
-
-
-def _loss_against_labels(
-    logits: Float[Tensor, "B K h w"],
-    prior: Float[Tensor, "B h w"],
-    labels: Float[Tensor, "B h w"],
-    flow: Float[Tensor, "B G 2 H W"],
-) -> Float[Tensor, ""]:
-    """Returns the loss that ties the default head's regions to what moves, and to the scenery."""
-    energy = energy_of_motion(flow)
-    labels = confirmed_by_flow(labels, flow, energy)
-    loss = pseudo_label_loss(moving_logits(logits), labels, energy)
-    has_scenery = logits.shape[1] > 2
-    return loss + SALIENCY_WEIGHT * saliency_loss(logits, prior, labels) if has_scenery else loss
 
 
 def _motion_loss(

@@ -1,4 +1,4 @@
-"""The labeller's pseudo-labels, the loss that learns from them, and the agreement of masks with motion."""
+"""The labeller's pseudo-labels, and the agreement of masks with motion."""
 
 from collections.abc import Callable
 
@@ -17,7 +17,7 @@ from gwm_model.learning.labeller import (
     without_overlays,
 )
 from gwm_model.learning.motion_agreement import motion_agreement
-from gwm_model.learning.pseudo_labels import NO_LABEL, SURE, energy_of_motion, pseudo_label_loss
+from gwm_model.learning.pseudo_labels import SURE
 from gwm_model.scene.alignment import alignment
 from gwm_model.scene.background import Background, NumberedFrame, temporal_variation
 from tests.helpers.paths import PROJECT
@@ -162,17 +162,6 @@ def test_a_clock_before_a_panning_camera_is_no_object_and_leaves_the_flow() -> N
 
 def test_its_weights_are_small() -> None:
     assert WEIGHTS_FILE.stat().st_size + OUTDOORS_FILE.stat().st_size < 2e6
-
-
-def test_the_loss_follows_sure_labels_and_yields_where_the_flow_is_decisive() -> None:
-    labels = torch.tensor([SURE, 0, SURE / 2, NO_LABEL]).expand(2, 8, 4).repeat(1, 1, 2)
-    flow = torch.zeros(2, 1, 2, 8, 8)
-    flow[1, ..., 2:5, 2:5] = 10.0
-    logits = torch.zeros(2, 8, 8, requires_grad=True)
-    pseudo_label_loss(logits, labels, energy_of_motion(flow)).backward()
-    still, decisive = -logits.grad[:, 0, :4]
-    assert still.sign().tolist() == decisive.sign().tolist() == [1, -1, 0, 0]
-    assert still[0] > 5 * decisive[0]
 
 
 def test_agreement_with_the_flow_of_a_moving_camera() -> None:

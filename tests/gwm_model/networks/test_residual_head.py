@@ -9,7 +9,7 @@ import torch
 from gwm_model import load_segmenter
 from gwm_model.config import BackboneConfig, HeadSizes, OptimizerConfig, SegmenterConfig
 from gwm_model.inference.region_predictor import as_two_regions
-from gwm_model.learning.pseudo_labels import SURE, pseudo_label_loss
+from gwm_model.learning.pseudo_labels import MotionTargets, pseudo_label_loss
 from gwm_model.learning.training import make_optimizer
 from gwm_model.networks.appearance import unit_patches
 from gwm_model.networks.heads import LinearProbe
@@ -83,7 +83,7 @@ def test_a_small_object_is_learned_that_the_general_model_takes_for_scenery(seed
     for _ in range(120):
         logits = moving_logits(head([features], torch.full((1, 3, 48, 48), 0.5)))
         optimizer.zero_grad()
-        pseudo_label_loss(logits, SURE * labels, torch.zeros(len(labels))).backward()
+        pseudo_label_loss(logits, MotionTargets(labels, torch.ones_like(labels), torch.ones(1))).backward()
         optimizer.step()
     assert ((logits > 0) != labels).sum() < 4
 
