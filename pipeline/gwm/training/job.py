@@ -273,13 +273,16 @@ def training_job(
     config = replace(config, classes=())  # they affect only the validation, and so a rerun may change them
     if existing is not None:  # its segmenter is settled
         config = replace(config, given_defaults=tuple(json.loads(existing.text("given_defaults") or "[]")))
+    if config.initial_model is not None:  # a name would become a path below
+        config = replace(
+            config, initial_model=model_folder(config.initial_model, config.tracking, config.output)
+        )
     config = config_paths.with_absolute_paths(config)
     if config.initial_model is None:
         config = with_auto_options(config, flow, existing, None)
         return resolve("train", config, existing, has_network=has_network)
-    url = model_folder(config.initial_model, config.tracking, config.output)
-    model = Model.open(url)
-    config = with_auto_options(replace(config, initial_model=url), flow, existing, model)
+    model = Model.open(config.initial_model)
+    config = with_auto_options(config, flow, existing, model)
     contents = {"initial_model_sha256": model.sha256}
     return resolve("train", config, existing, contents, has_network=has_network, model=model)
 
@@ -320,7 +323,7 @@ def new_videos_warning(training: TrainingPlan, num_new: int | None) -> str:
     instead = "score both models with gwm evaluate on the flow of videos that neither has seen"
     if num_new is None:
         return (
-            "It is not on record on which videos the initial model has trained, so any comparison on held-out "
+            "Not all videos on which the initial model has trained are on record, so any comparison on held-out "
             f"videos may rest on some of them: {instead}."
         )
     if num_new >= MIN_NEW_VIDEOS:
