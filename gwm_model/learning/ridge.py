@@ -10,10 +10,13 @@ ONE = -2
 TARGET = -1
 
 
-def moments_of(features: Float[Tensor, "C N"], target: Float[Tensor, "1 N"]) -> Float[Tensor, "D D"]:
+def moments_of(
+    features: Float[Tensor, "C N"], target: Float[Tensor, "1 N"], weights: Float[Tensor, "1 N"] | None = None
+) -> Float[Tensor, "D D"]:
     """Returns the second moments of N patches: the summed outer products of their vectors (features, 1, target)."""
     rows = torch.cat([features.float(), torch.ones_like(target), target])
-    return (rows @ rows.T).double()
+    weighted = rows if weights is None else rows * weights
+    return (weighted @ rows.T).double()
 
 
 def solve_ridge(

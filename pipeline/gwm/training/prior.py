@@ -26,7 +26,8 @@ from gwm_model.networks.segmenter import Segmenter
 
 NUM_FRAMES = 64
 """The probe is fitted to so many evenly spaced frames."""
-RIDGE = 0.1
+RIDGE = 0.01
+"""Chosen with DINOv2-base on fish. From 0.1 on, the logits of objects shrink below zero."""
 
 
 def builtin_beside(segmenter: Segmenter) -> Segmenter | None:
@@ -60,8 +61,9 @@ def fit_prior(
         features = _features(own_pass, picture)
         with torch.no_grad():
             logits = cast("LinearProbe", builtin.head).linear(_features(builtin_pass, picture))
-        target = F.interpolate(logits, features.shape[2:], mode="bicubic")
-        moments = moments + moments_of(features[0].flatten(1), target[0].flatten(1)).cpu()
+        target = F.interpolate(logits, features.shape[2:], mode="bicubic")[0].flatten(1)
+        weights = target.sigmoid()  # or the many patches of background would decide the fit
+        moments = moments + moments_of(features[0].flatten(1), target, weights).cpu()
         tell({"carried": done, "total": len(ids)})
 
     slope, bias = solve_ridge(moments, RIDGE)
