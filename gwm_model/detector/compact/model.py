@@ -45,6 +45,8 @@ class CompactDetector:
     """An image is unfamiliar if its cosine similarity to all `scenes` is lower than this."""
     rests_on: provenance.RestsOn = frozenset()
     """The pretrained weights behind it, besides its backbone's."""
+    trained_on: provenance.VideoMarks = frozenset({provenance.UNRECORDED})
+    """The videos that its teacher has trained on. Those of its own images are not recorded."""
 
     def __post_init__(self) -> None:
         require(0 < self.threshold < 1, "the threshold must lie between 0 and 1")
@@ -68,7 +70,7 @@ class CompactDetector:
         """Returns the content of its segmenter.json."""
         name = self.network.recipe.name
         network = {"network": name} if name else {}
-        return {
+        description = {
             "format_version": FORMAT_VERSION,
             COMPACT_KEY: {
                 **network,
@@ -82,6 +84,7 @@ class CompactDetector:
             "example_images": self.example_images,
             provenance.KEY: sorted(self.rests_on | provenance.of_backbone(self.network.recipe.backbone)),
         }
+        return provenance.with_videos(description, self.trained_on)
 
 
 def load_compact_detector(folder: Path) -> CompactDetector:
@@ -109,6 +112,7 @@ def load_compact_detector(folder: Path) -> CompactDetector:
             scenes=None if scenes is None else scenes.clone(),
             min_resemblance=float(settings["min_resemblance"]),
             rests_on=provenance.of_detector(description, RECIPES[name].backbone),
+            trained_on=provenance.videos_in(description),
         )
-    except (KeyError, TypeError, ValueError, RuntimeError, SafetensorError) as error:
+    except (KeyError, TypeError, ValueError, AttributeError, RuntimeError, SafetensorError) as error:
         raise ValueError(f"{folder} holds no usable compact detector: {first_line(error)}.") from error

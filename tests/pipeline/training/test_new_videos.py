@@ -131,4 +131,7 @@ def test_no_video_of_any_ancestor_is_held_out(
 
     # A training that began without this record goes on with the split that it had, and says so.
     (folder / "third" / SEEN_FILE).unlink()
-    assert "It is not on record" in trained("third", everything, initial)["warning"]
+    assert (
+        "Not all videos on which the initial model has trained"
+        in trained("third", everything, initial)["warning"]
+    )

@@ -147,11 +147,13 @@ def _make_detector(run: Run, plan: DistillPlan, training: TrainConfig, network: 
     ownership.write_json(output, METRICS_FILE, trained.state.history)
     ownership.write_json(output, DISTILLATION_FILE, record)
     rests_on = Dataset.read(output, kind="model").record.rests_on  # an earlier version may have begun it
+    trained_on = assessment.detector.trained_on
     if trained.teacher:
         rests_on |= predictions_rest_on(trained.teacher)
+        trained_on |= trained.teacher.segmenter().trained_on
     if examples:
         rests_on |= examples.rests_on()
-    write_segmenter(replace(assessment.detector, rests_on=rests_on), output)
+    write_segmenter(replace(assessment.detector, rests_on=rests_on, trained_on=trained_on), output)
 
 
 def _train_with_teacher(

@@ -177,7 +177,8 @@ def _warning(num_left_out: int, num_scored: int, *, is_recorded: bool) -> str:
         )
     if not is_recorded:
         sentences.append(
-            "It is not on record on which videos the model has trained. If some are among these, the score is too high."
+            "Not all videos on which the model has trained are on record. If some are among these, the score is "
+            "too high."
         )
     return " ".join(sentences)
 

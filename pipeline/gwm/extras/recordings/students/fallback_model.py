@@ -15,6 +15,7 @@ from gwm.formats.model import FALLBACK_MARK, Model, fresh_segmenter
 from gwm.io import storage
 from gwm_model.extras.cameras.fallback_model import fit_head, num_steps
 from gwm_model.networks.residual_maskformer import ResidualMaskFormer
+from gwm_model.provenance import UNRECORDED
 
 
 def train_fallback_model(
@@ -27,6 +28,7 @@ def train_fallback_model(
     with torch.random.fork_rng([]):
         torch.default_generator.manual_seed(0)
         segmenter = fresh_segmenter(plan.job.config.segmenter).eval()
+    segmenter.trained_on = frozenset({UNRECORDED})  # the files do not identify their videos
     cameras = [load(storage.read_bytes(url)) for url in example_files]
     with Progress("fallback model", unit="steps", total=num_steps(len(cameras))) as progress:
         fit_head(cast("ResidualMaskFormer", segmenter.head), cameras, progress.advance)
