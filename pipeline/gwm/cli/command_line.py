@@ -34,6 +34,7 @@ from gwm.inputs.sources import find_images, matched_by
 from gwm.inputs.tables import LIST_SUFFIXES
 from gwm.io import storage
 from gwm.resume.moves import follow_move
+from gwm.tracking.registered_model import is_named
 from gwm_model.config import SegmenterConfig
 
 MEDIA_COMMANDS = ("prepare", "adapt", "distill", "segment")
@@ -183,9 +184,9 @@ def _refuse_mistakes(command: str, config: Any) -> None:
 
 def _is_input(command: str, place: str) -> bool:
     """Whether this path or URL holds what the command reads: images or videos, or a suitable output of gwm."""
-    kind = kind_of(place)
+    kind = "model" if command not in MEDIA_COMMANDS and is_named(place) else kind_of(place)
     if command not in MEDIA_COMMANDS:
-        return kind == "flow" if command == "train" else kind is not None
+        return kind in next(iter(PLACES[command].values()))
     try:
         return kind is None and next(find_images(place, archives=True, trust_lists=False), None) is not None
     except GwmError:

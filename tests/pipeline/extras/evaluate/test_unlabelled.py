@@ -118,7 +118,9 @@ def test_two_outputs_are_paired_by_name_and_the_largest_differences_are_shown(
     assert "quality" not in " ".join([page, *lines, *summary, *rows[0]])
 
 
-def test_a_video_is_shown_once_and_lost_inputs_cost_only_the_pictures(evaluate: Evaluate) -> None:
+def test_neighbouring_frames_are_shown_once_and_lost_inputs_cost_only_the_pictures(
+    evaluate: Evaluate,
+) -> None:
     boxes = [NEAR, HALF_OF_NEAR, FAR]
     write_masks(
         "new", [row_of("a.mp4", drawn(NEAR), frame) for frame in range(3)], [row_of("b", drawn(FAR), 0)]
@@ -151,6 +153,8 @@ def test_what_cannot_be_compared_is_refused_and_keeps_the_earlier_scores(
     assert "a.png has a mask that cannot be read" in evaluate("a", "damaged")
     assert "compared only with another such output" in evaluate(tiny_model, "a")
     assert "on which only a model can be scored" in evaluate("a", rendered_flow)
+    assert "The input comes first" in evaluate(rendered_flow, tiny_model)
+    assert "compared only with another such output" in evaluate("builtin", "a")
     assert pq.read_table("scores/scores.parquet")["source"].to_pylist() == ["a.png"]
 
 

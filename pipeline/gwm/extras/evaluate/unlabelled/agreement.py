@@ -42,6 +42,8 @@ SCHEMA = pa.schema(
 ROWS_AT_ONCE = 4096
 """So many images are compared, and then written as a row group."""
 LOW_AGREEMENT = 0.5
+STRETCH_FRAMES = 100
+"""The report shows one frame at most of so many consecutive ones, which would look alike."""
 COUNTS = {
     "images": "images and frames with a mask in both",
     "below_half": "of these, with an agreement below 50 %",
@@ -79,7 +81,7 @@ class _Totals:
     counts: Counter[str] = field(default_factory=Counter)
     agreement_sum: float = 0.0
     most_different: list[_Compared] = field(default_factory=list)
-    """The `num_samples` images with the lowest agreement. A video has one of them at most."""
+    """The `num_samples` images with the lowest agreement. A stretch of video has one of them at most."""
 
     def compare(self, pairs: Iterable[MaskPair]) -> Iterator[_Compared]:
         """Counts each pair, and yields those that can be compared."""
@@ -105,8 +107,11 @@ class _Totals:
     def keep_most_different(self, more: Sequence[_Compared]) -> None:
         """Updates `most_different` with some more images."""
         differing = [each for each in (*self.most_different, *more) if each.agreement < 1]
-        by_input = {each.new.source: each for each in sorted(differing, key=_Compared.rank, reverse=True)}
-        self.most_different = heapq.nsmallest(self.num_samples, by_input.values(), key=_Compared.rank)
+        lowest_last = sorted(differing, key=_Compared.rank, reverse=True)
+        by_stretch = {
+            (each.new.source, (each.new.frame_index or 0) // STRETCH_FRAMES): each for each in lowest_last
+        }
+        self.most_different = heapq.nsmallest(self.num_samples, by_stretch.values(), key=_Compared.rank)
 
 
 def compare_masks(config: EvaluateConfig) -> dict[str, Any]:
@@ -194,8 +199,8 @@ def _samples(config: EvaluateConfig, masks: Dataset, images: Sequence[_Compared]
         ]
     except (GwmError, UnitError) as error:
         return [replace(sample, note=str(error)) for sample in samples]
-    drawn = {sample.name: sample for sample in draw_samples(samples, limits, None)}
-    return [drawn[sample.name] for sample in samples]
+    drawn = {sample.title: sample for sample in draw_samples(samples, limits, None)}
+    return [drawn[sample.title] for sample in samples]
 
 
 def _write_report(
@@ -211,7 +216,7 @@ def _write_report(
         header=("", "number"),
         rows=[(title, f"{summary[name]:,}") for name, title in COUNTS.items() if summary[name]],
     )
-    order = "The lowest agreement comes first, and a video is shown by one frame."
+    order = f"The lowest agreement comes first. Of a video, one frame in {STRETCH_FRAMES} is shown at most."
     differences = Block(
         title="Images that differ most",
         text=order if most_different else "All masks are the same.",

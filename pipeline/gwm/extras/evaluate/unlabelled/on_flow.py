@@ -111,8 +111,7 @@ def evaluate_on_flow(config: EvaluateConfig) -> dict[str, Any]:
 def _check_inputs(config: EvaluateConfig) -> None:
     if config.model is None:
         raise GwmError(
-            f"{config.data} is optical flow, on which only a model can be scored: give the model that made "
-            f"{config.masks}."
+            f"{config.data} is optical flow, on which only a model can be scored, and {config.masks} is none."
         )
     if config.images or config.flow:
         raise GwmError(
