@@ -188,6 +188,14 @@ def print_table(work: Path, names: Sequence[str], key: str) -> None:
         print(f"| {title} | {' | '.join(f'{value:.1f}' for value in row)} |", flush=True)
 
 
+def compute_here(cache: Path | None) -> None:
+    """Keeps all commands in this process, and their features and flow in a cache, which Ray's workers would not use."""
+    mock.patch.dict(sys.modules, ray=None).start()
+    if cache:
+        cache_calls(Backbone, "forward", cache, features_of)
+        cache_calls(FlowEstimator, "__call__", cache, lambda flow: (flow.weights_sha256, flow.precision))
+
+
 def main() -> None:
     """Runs the pairs that this name lacks, and prints the tables."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
@@ -206,12 +214,7 @@ def main() -> None:
     given = parser.parse_args()
     work = given.work.absolute()
     runs = work / "runs" / given.name
-    mock.patch.dict(sys.modules, ray=None).start()  # Ray's workers would not use the cache
-    if not given.no_cache:
-        cache_calls(Backbone, "forward", work / "cache", features_of)
-        cache_calls(
-            FlowEstimator, "__call__", work / "cache", lambda flow: (flow.weights_sha256, flow.precision)
-        )
+    compute_here(None if given.no_cache else work / "cache")
     pairs = one_video_pairs() if given.one_video else {name: PAIRS[name] for name in given.pairs}
     for name, pair in pairs.items():
         if not (result := runs / f"{name}.json").exists():

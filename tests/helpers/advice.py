@@ -41,7 +41,7 @@ PRINTED_BY: Mapping[str, tuple[str, ...]] = {
     "engine/planning.py": JOBS,
     "engine/progress.py": JOBS,
     "engine/resolve.py": (*JOBS, "evaluate"),
-    "engine/resources.py num_workers": ("train",),
+    "engine/resources.py num_workers placement.train_worker.num_gpus": ("train",),
     "extras/adapt/": ("adapt", "segment"),
     "extras/demo/": (),
     "extras/distill/": ("distill",),
@@ -53,6 +53,7 @@ PRINTED_BY: Mapping[str, tuple[str, ...]] = {
     "extras/evaluate/plan.py": ("evaluate",),
     "extras/evaluate/predictions.py": ("evaluate",),
     "extras/evaluate/report.py": ("evaluate",),
+    "extras/evaluate/unlabelled/": ("evaluate",),
     "extras/evaluate/validation_images.py": ("train", "distill"),
     "extras/export/": ("export",),
     "extras/export/changes.py prune": ("prepare", "segment"),  # the sentence names the command

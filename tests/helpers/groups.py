@@ -40,6 +40,7 @@ SLOW_GROUPS = {
     "training": (
         "pipeline/commands/test_train.py",
         "pipeline/common/",
+        "pipeline/end_to_end/test_next_model.py",
         "pipeline/end_to_end/test_object_chain.py",
         "pipeline/end_to_end/test_paper_on_cpu.py",
         "pipeline/end_to_end/test_provenance.py",

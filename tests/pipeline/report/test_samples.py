@@ -13,6 +13,7 @@ from gwm.formats.manifest import ShardEntry
 from gwm.formats.masks import Inputs, MaskRow, mask_table
 from gwm.formats.rle import encode_mask
 from gwm.report.draw import DrawSample
+from gwm.report.masks import _empty_masks
 from gwm.report.page import Sample
 from gwm.report.samples import (
     chosen_masks,
@@ -21,6 +22,7 @@ from gwm.report.samples import (
     quarantined_units,
 )
 from gwm_model.images import decode_image
+from tests.helpers.written_masks import SIZE, Masks, row_of
 
 LIMITS = DecodeLimits()
 
@@ -114,6 +116,16 @@ def test_what_has_no_mask_is_listed_with_the_reason(masks: Any) -> None:
     (broken,) = images_without_mask(dataset)
     assert broken.source == "bad.jpg"
     assert "is not an image" in broken.reason
+
+
+def test_empty_masks_are_counted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    empty, full = np.zeros(SIZE, bool), np.ones(SIZE, bool)
+    shards = [[row_of(f"{name}.png", empty), row_of(f"{name}.jpg", full)] for name in "ab"]
+    dataset = Dataset.read(f"{Masks(tmp_path, *shards).folder}/masks", kind="masks")
+    assert _empty_masks(dataset, dataset.entries()) == {"with an empty mask": "2"}
+    for module in ("gwm.masks.quality", "gwm.report.masks"):
+        monkeypatch.setattr(f"{module}.MAX_SHARDS", 1)
+    assert _empty_masks(dataset, dataset.entries()) == {"with an empty mask": "1 in a sample of 2"}
 
 
 def test_images_of_a_list_are_found(tmp_path: Path) -> None:

@@ -71,6 +71,22 @@ def test_each_step_and_each_sentence_is_recorded_once(
         log.check_finished()
 
 
+def test_the_time_left_ignores_the_work_before_the_first_step(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = Mock()
+    monkeypatch.setattr("gwm.common.console.time", clock)
+    events = {0: {"prepared": 0}, 40: {"prepared": 50}, 80: {"prepared": 100}}
+    events |= {100 + step: {"reached": step} for step in range(1, 11)}
+    clock.monotonic.return_value = 0
+    with Progress("training", unit="steps", total=90) as progress:
+        log = TrainingLog(str(tmp_path), Recorder(), progress)
+        for now_s, event in events.items():
+            clock.monotonic.return_value = now_s
+            log.take(event)
+        assert progress._pace() == {"per_s": 1, "left_s": 80}
+
+
 def test_labelling_shows_in_the_progress_file(tmp_path: Path) -> None:
     with published.JobProgress("train", str(tmp_path), unit="steps", total=5) as progress:
         log = TrainingLog(str(tmp_path), Recorder(), progress)

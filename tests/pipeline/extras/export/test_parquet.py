@@ -80,11 +80,12 @@ def test_a_table_goes_into_a_bucket(masks: Dataset, s3: Any) -> None:
         assert pq.read_metadata(pa.BufferReader(storage.read_bytes(f"{s3.url}/{file}"))).num_rows == 4
 
 
-def test_exports_name_their_model(tmp_path: Path) -> None:
+def test_exports_name_their_model_and_their_thresholds(tmp_path: Path) -> None:
     masks = Masks(tmp_path, [row_of("clip", {1: drawn(NEAR)}, frame) for frame in range(2)], **RECORDED)
 
     def written(name: str, file: str = "out") -> Path:
-        exported(name, tmp_path / name / file, masks=f"{tmp_path}/masks", images=str(masks.images))
+        inputs = {"masks": f"{tmp_path}/masks", "images": str(masks.images)}
+        assert exported(name, tmp_path / name / file, min_quality=0.25, **inputs)["min_quality"] == 0.25
         return tmp_path / name / file
 
     found: list[Any] = [json.loads(written(name).read_text())["info"] for name in ("coco", "youtube_vis")]
@@ -97,6 +98,9 @@ def test_exports_name_their_model(tmp_path: Path) -> None:
     with tarfile.open(written("webdataset") / "u0.tar") as archive:
         found.append(json.load(archive.extractfile("u0-00000.json")))
     assert all(MODEL.items() <= fields.items() for fields in found)
+    assert {(fields["gwm_min_quality"], "gwm_min_confidence" in fields) for fields in found} == {
+        ("0.25", False)
+    }
     task, _ = json.loads(written("label_studio").read_text())
     assert task["predictions"][0]["model_version"] == f"gwm people/3 {MODEL['gwm_model_sha256']}"
 
