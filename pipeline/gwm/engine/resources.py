@@ -14,7 +14,13 @@ from gwm.common import local_ray
 from gwm.common.console import say_once
 from gwm.common.errors import GwmError, as_gwm_error
 from gwm.common.local_ray import is_one_machine
-from gwm.common.placement import ClusterPlacement, StagePlacement, TaskPlacement, WorkerPlacement
+from gwm.common.placement import (
+    ClusterPlacement,
+    StagePlacement,
+    TaskPlacement,
+    TrainPlacement,
+    WorkerPlacement,
+)
 from gwm.common.torch_setup import usable_gpus
 from gwm.config import Device, SegmentConfig, TrainConfig
 from gwm.engine import gpu_machines
@@ -150,8 +156,13 @@ def machines_at(at: ClusterPlacement) -> Machines:
 
 def _with_first_machine(machines: Machines, device: Device, placement: object) -> Machines:
     """Returns a cluster's machines, after waiting for one of the kind that `device` asks for."""
-    if _sum(machines, "GPU") or (device != "cuda" and _sum(machines, "CPU")) or device == "cpu":
+    has_cpus = _sum(gpu_machines.selected(machines, with_gpu_machines=False), "CPU") > 0
+    if (device != "cpu" and _sum(machines, "GPU")) or (device != "cuda" and has_cpus):
         return machines
+    if device == "cpu" and not isinstance(placement, TrainPlacement):
+        return (
+            machines  # a pool grows as they join, but a training's workers keep the size that they begin with
+        )
     from gwm.engine import ray_start, waiting
 
     default_s = ClusterPlacement().no_progress_timeout_s

@@ -96,7 +96,7 @@ class Share:
         self._counts = deque[Resources](maxlen=COUNTS_WATCHED)
         """What other programs held at each of the latest counts."""
         self._pressure = _Pressure()
-        self._speaks_at_s = math.inf
+        self._speaks_at_s = time.monotonic() + QUIET_S
         self._usable_cpus = math.inf
         self._count(self._claim(NOTHING, NOTHING, is_starting=False), is_blocked=False)
 
@@ -144,15 +144,14 @@ class Share:
         unclaimed = without(cluster, free, *(claim.held for claim in claims.values()))
         are_workers_starting = any(claim.is_starting for claim in claims.values())
         of_programs = self._held_by_other_programs(unclaimed, are_workers_starting)
-        self.starting_gpus = unclaimed["GPU"] - of_programs["GPU"]
+        self.starting_gpus = without(unclaimed, of_programs)["GPU"]
 
         room = without(cluster, of_programs)
         usable = _total(gpu_machines.selected(nodes, with_gpu_machines=self.need.uses_gpu_machines))
         self._usable_cpus = usable["CPU"]
         self.resources = self._share(claims, room, usable)
-        self.lacks_machines = self.need.room_on(nodes) < self.need.num_workers or not fits(
-            own.needed, cluster
-        )
+        has_machines = self.need.room_on(nodes) >= self.need.num_workers and fits(own.needed, cluster)
+        self.lacks_machines = not has_machines
 
         served = served_first(claims, room)
         is_served = self._key in served
@@ -164,11 +163,11 @@ class Share:
         self._note_wait(holders, is_kept_out=is_blocked or not is_served or not has_room)
 
         given = served.get(self._key, NOTHING)
-        is_cut = all(given[name] < own.first[name] for name in SHARED if own.first[name])
-        is_blocked = is_blocked and is_served and self.is_waiting
-        self._pressure.note(
-            is_blocked=is_blocked, has_all=self._pressure.factor > 0 and is_cut and fits(given, free)
+        is_cut = any(own.first.values()) and all(
+            given[name] < own.first[name] for name in SHARED if own.first[name]
         )
+        has_all = is_cut and fits(given, free)
+        self._pressure.note(is_blocked=is_blocked and is_served and self.is_waiting, has_all=has_all)
 
     def _held_by_other_programs(self, unclaimed: Resources, are_workers_starting: bool) -> Resources:
         """Notes what is neither free nor claimed, and returns its median. While workers start, that may only fall."""
@@ -196,7 +195,7 @@ class Share:
         """Notes whether the job waits for the others that hold a part of the cluster, and now and then says so."""
         is_running = self.precedence == Precedence.RUNNING_TRAINING
         self.is_waiting = bool(holders) and is_kept_out and not (self.lacks_machines or is_running)
-        if not self.is_waiting or self._speaks_at_s == math.inf:
+        if not self.is_waiting:
             self.note_progress()
         elif time.monotonic() >= self._speaks_at_s:
             say(waiting_for_holders(self.need, holders))

@@ -71,16 +71,16 @@ def wait_for_first_machine(device: str, timeout_s: float) -> None:
     wanted = {"cuda": ["GPU"], "cpu": ["CPU"], "auto": ["GPU", "CPU"]}[device]
     advice = " With device=cpu, gwm does not wait for a GPU." * (device == "auto")
     what = f"a machine with a {' or else a '.join(wanted)}"
+    needs = [Need(what, 1, num_cpus=int(name == "CPU"), num_gpus=int(name == "GPU")) for name in wanted]
     demands: list[Any] = []
     began_s = said_s = time.monotonic()
     say(f"gwm: waiting for {what} to join the Ray cluster.{advice}")
     try:
-        while not any(node.get(name) for node in machines() for name in wanted):
+        while not any(need.room_on(machines()) for need in needs):
             waited_s = time.monotonic() - began_s
             if 0 < timeout_s < waited_s:
                 raise no_machine_error(what, timeout_s)
-            for name in wanted[len(demands) : 1 + (waited_s > GPU_HEAD_START_S)]:
-                need = Need(what, 1, num_cpus=int(name == "CPU"), num_gpus=int(name == "GPU"))
+            for need in needs[len(demands) : 1 + (waited_s > GPU_HEAD_START_S)]:
                 resources = {"num_cpus": need.num_cpus, "num_gpus": need.num_gpus}
                 task: Any = ray.remote(lambda: None)
                 demands.append(task.options(**resources, label_selector=need.label_selector()).remote())
@@ -159,6 +159,15 @@ def _missing(needs: Sequence[Need], is_placed: Callable[[], bool], *, is_late: b
                 "If it does not autoscale, add machines or ask for less."
             )
     lasting = next((need for need in needs if need.is_lasting), None)
-    if lasting is not None and is_late and is_placed():
+    if lasting is None:
+        return ""
+    task_cpus = max((need.num_cpus for need in needs if not need.is_lasting), default=0.0)
+    usable = gpu_machines.selected(nodes, with_gpu_machines=lasting.uses_gpu_machines)
+    if sum(node.get("CPU", 0) for node in usable) < lasting.in_total()["CPU"] + task_cpus:
+        return (
+            f"gwm: waiting for machines: {lasting.name} needs {lasting}, which leaves the other stages too few CPUs. "
+            "If the Ray cluster does not autoscale, add machines or ask for less."
+        )
+    if is_late and is_placed():
         return f"gwm: waiting for the workers of {lasting.name} to start. Their machines may be busy."
     return ""

@@ -124,7 +124,7 @@ def test_a_worker_that_dies_once_loses_nothing_and_gets_one_plain_line(
     assert (tmp_path / "crashed").exists()
     said = capfd.readouterr()
     assert not said.out
-    (line,) = (line for line in said.err.splitlines() if "lost" in line)
+    (line,) = (line for line in said.err.splitlines() if line.startswith("gwm: a Ray worker"))
     assert re.fullmatch(r"gwm: a Ray worker was lost \(process \d+ on \S+\)\. Its .* is repeated\.", line)
 
 

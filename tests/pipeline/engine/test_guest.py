@@ -20,6 +20,7 @@ from gwm.config import SegmentConfig, TrainConfig
 from gwm.engine import resources, waiting
 from gwm.engine.executor import Executor
 from gwm.engine.failures import MAX_STARTS, unwrap
+from gwm.engine.gpu_machines import MARK
 from gwm.engine.resources import beside_caller, with_devices
 from gwm.engine.run import uses_ray
 from gwm.engine.waiting import Need
@@ -155,6 +156,21 @@ def test_a_waiting_training_does_not_blame_others_for_the_cpus_that_it_holds(
         groups |= group(number, own_job, state)
     message = waiting._missing([need], watched.is_placed, is_late=True)
     assert message.startswith(said) if said else not message
+
+
+@pytest.mark.parametrize(
+    ("nodes", "said"),
+    [
+        ([{"CPU": 2}], "which leaves the other stages too few CPUs"),
+        ([{"CPU": 8, "GPU": 1, MARK: 1}], "room for 0 outside its machines with the label gwm/machine=gpu"),
+    ],
+)
+def test_a_pool_says_why_the_machines_that_are_there_do_not_suffice(
+    nodes: list[dict[str, float]], said: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(waiting, "machines", lambda: nodes)
+    needs = [Need("load_chunk", 1, 0.5, 0, is_lasting=False), Need("segment_images", 1, 2, 0)]
+    assert said in waiting._missing(needs, lambda: True, is_late=False)
 
 
 def test_a_training_starts_no_actor_that_outlives_its_driver() -> None:

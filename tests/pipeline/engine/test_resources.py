@@ -4,6 +4,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import ray
@@ -240,6 +241,16 @@ def test_training_workers_share_the_cpus_of_their_machine_or_half_of_a_cluster(
     machines(resources, is_alone=is_alone)
     config = with_devices(TrainConfig(flow="f", output="o", **options))
     assert config.placement.train_worker.num_cpus == num_cpus
+
+
+def test_a_training_on_cpus_is_sized_for_the_first_machine_that_it_may_use(
+    machines: Claim, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machines([GPU_MACHINE])
+    monkeypatch.setattr("gwm.engine.waiting.wait_for_first_machine", wait := Mock())
+    monkeypatch.setattr("gwm.engine.ray_start.machines", lambda: [GPU_MACHINE, {"CPU": 15.0}])
+    config = with_devices(TrainConfig(flow="f", output="o", device="cpu"))
+    assert (wait.call_args.args[0], config.placement.train_worker.num_cpus) == ("cpu", 7)
 
 
 @pytest.mark.parametrize("is_alone", [True, False])
