@@ -99,6 +99,7 @@ PRINTED_BY: Mapping[str, tuple[str, ...]] = {
     "training/initial.py": ("train",),
     "training/instance": ("train",),
     "training/job.py initial_model": ("train",),
+    "training/prior.py": ("train", "adapt"),
     "gwm_model/": ("segment", "adapt", "evaluate", "serve"),
     "gwm_model/flow/": ("prepare",),
 }

@@ -171,8 +171,8 @@ Scores masks or a model against ground truth, or compares them without any.
   gwm evaluate masks/ DAVIS2016/
   gwm evaluate model/ ECSSD/
   gwm evaluate model/ boxes.json
-  gwm evaluate model/ flow/       the overlap with the pseudo-labels of videos
-  gwm evaluate masks/ old-masks/  the images on which two outputs differ
+  gwm evaluate model/ flow/        the overlap with pseudo-labels of videos
+  gwm evaluate masks/ old-masks/   the images on which two outputs differ
 
 MASKS  the output of gwm segment, a folder or zip of PNGs, or a model,
        such as builtin

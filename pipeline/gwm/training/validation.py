@@ -141,6 +141,6 @@ def advice_for(*, is_residual: bool) -> str:
     if not is_residual:
         return "train again with the default architecture, and without a model to start from"
     return (
-        f"{CORRECT_THEM}; or train into a new output with a larger num_steps, and on flow from raft_large; or crop "
-        "the videos if the objects are tiny"
+        f"{CORRECT_THEM}; or train into a new output, for more steps and on flow from raft_large; or crop the "
+        "videos if the objects are tiny"
     )
