@@ -156,7 +156,6 @@ class SimulatedCluster:
         patch.setattr(shares, "internal_kv", key_values)
         patch.setattr(shares, "running_jobs", lambda: {"job"})
         patch.setattr(ray, "get_runtime_context", lambda: SimpleNamespace(get_job_id=lambda: "job"))
-        patch.setattr(ray, "cluster_resources", self.total)
         patch.setattr(ray, "available_resources", self.free)
         patch.setattr(ray, "nodes", lambda: [*map(self._node, range(len(self._kinds)))])
         patch.setattr("ray._private.state.available_resources_per_node", self._free_by_id)
@@ -209,6 +208,7 @@ class SimulatedCluster:
                 get_budget=lambda _: ExecutionResources.zero(),
             ),
             _backpressure_policies=[],
+            _consumer_idling=lambda: True,
             _no_progress_guard=SimpleNamespace(_last_progress_time=self.now_s),
             _actor_autoscaler=Mock(),
             _cluster_autoscaler=Mock(),
@@ -231,6 +231,12 @@ class SimulatedCluster:
     def end(self, training: SimulatedTraining) -> None:
         self.trainings.remove(training)
         training.share.leave()
+
+    def starts_tasks(self, job: SimulatedJob) -> bool:
+        """Whether Ray would start a task of a job's first stage, by its backpressure or for its idle consumer."""
+        (executor,) = (each for each in self._executors if each.job is job)
+        (policy,), (first, _) = executor._backpressure_policies, executor._topology
+        return bool(policy.can_add_input(first) or executor._consumer_idling())
 
     def stalled_s(self, job: SimulatedJob) -> float:
         """For how long Ray Data takes a job to have been hanging."""

@@ -52,6 +52,9 @@ class _Installer(ExecutionCallback):
         executor._cluster_autoscaler.on_executor_shutdown()
         executor._cluster_autoscaler = executor._actor_autoscaler = keeper
         executor._backpressure_policies.append(keeper)
+        # For an idle consumer, Ray starts tasks against all backpressure. A paused job would decode all its inputs.
+        is_consumer_idle = executor._consumer_idling
+        executor._consumer_idling = lambda: not share.gives_way and is_consumer_idle()
 
 
 class _ShareKeeper(BackpressurePolicy):
@@ -182,7 +185,7 @@ class _Resizer(_ShareKeeper):
     def can_add_input(self, op: Any) -> bool:
         """Whether a stage may start a task. While a pool is too large, it gets fewer tasks than it has workers.
 
-        What the network has computed is always written.
+        The stages behind the network go on while the job gives way.
         """
         if op is self._network and self._workers.current_size() > self._size:
             return bool(self._workers.num_tasks_in_flight() < self._size)

@@ -1,17 +1,18 @@
 """Sizes the pool of workers that hold a network: what each reserves, and how many fit into a part of a cluster."""
 
 import math
+from collections import Counter
 from dataclasses import dataclass, replace
 from typing import Any
 
-import ray
 from ray.data import ActorPoolStrategy, DataContext
 
 from gwm.common import local_ray
 from gwm.common.placement import StagePlacement
+from gwm.engine import gpu_machines
 from gwm.engine.dealing import Resources
 from gwm.engine.failures import actor_options
-from gwm.engine.ray_start import free_resources
+from gwm.engine.ray_start import free_resources, machines
 from gwm.engine.resources import cpus_of, torch_threads
 
 SHARE_OF_OTHER_STAGES = 1 / 8
@@ -50,7 +51,7 @@ class Pool:
         pool = Pool(place=place, num_cpus=cpus_of(place), limits=limits, is_retry=is_retry)
         if place.num_gpus or place.num_actors is not None:
             return pool
-        cluster = pool.within_limits(cluster_resources())
+        cluster = pool.within_limits(cluster_resources(with_gpu_machines=False))
         if not cluster["CPU"]:  # machines may join
             return replace(pool, num_cpus=pool.num_cpus * (1 - SHARE_OF_OTHER_STAGES))
         each = _cpus_for_pools(cluster) / max(1, _room_on_cpus(place, cluster))
@@ -96,7 +97,7 @@ class Pool:
 
     def task_bytes(self) -> float:
         """Returns the size up to which several units may share a task, on the machines that the cluster has now."""
-        cluster = cluster_resources()
+        cluster = cluster_resources(with_gpu_machines=bool(self.num_gpus))
         store_bytes = self.within_limits(cluster)["object_store_memory"]
         num_workers = self.place.num_actors or MOST_WORKERS
         if self.num_gpus or self.place.num_actors is None:  # the others' machines will bring their own stores
@@ -125,12 +126,15 @@ class Pool:
         """
         if self.follows_cluster and not self.is_retry:
             return self.room_in(free_resources(with_gpu_machines=bool(self.num_gpus)))
-        return self.room_in(cluster_resources())
+        return self.room_in(cluster_resources(with_gpu_machines=bool(self.num_gpus)))
 
 
-def cluster_resources() -> dict[str, float]:
+def cluster_resources(*, with_gpu_machines: bool = True) -> dict[str, float]:
     """Returns all that the cluster's machines have."""
-    return dict(ray.cluster_resources())  # type: ignore[no-untyped-call]
+    total = Counter[str]()
+    for machine in gpu_machines.selected(machines(), with_gpu_machines=with_gpu_machines):
+        total.update(machine)
+    return dict(total)
 
 
 def _alone_on_gpus(place: StagePlacement) -> StagePlacement:

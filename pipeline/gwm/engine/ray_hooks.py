@@ -71,6 +71,7 @@ OF_POOLS = Hooks(
         "_cluster_autoscaler.get_total_resources",
         "_cluster_autoscaler.on_executor_shutdown",
         "_cluster_autoscaler.try_trigger_scaling",
+        "_consumer_idling",
         "_data_context",
         "_no_progress_guard._last_progress_time",
         "_resource_manager._output_operator._inputs_complete",

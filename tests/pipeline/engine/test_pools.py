@@ -254,10 +254,10 @@ def test_a_job_behind_a_training_names_it_and_does_not_count_as_hanging(
     (said,) = capsys.readouterr().err.splitlines()
     assert "In use are 8 CPU and 1 GPU by gwm train into /model (process " in said
     assert "and 2 CPU and 1 GPU by other programs. " in said
-    assert (job.current_size(), cluster.stalled_s(job)) == (0, 2)
+    assert (job.current_size(), cluster.starts_tasks(job), cluster.stalled_s(job)) == (0, False, 2)
     cluster.end(training)
     cluster.run(100)
-    assert job.num_running == 4
+    assert (job.num_running, cluster.starts_tasks(job)) == (4, True)
     assert cluster.stalled_s(job) > 80, "a job that has its workers and finishes nothing does hang"
 
 

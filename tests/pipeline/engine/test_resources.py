@@ -56,6 +56,7 @@ def machines(monkeypatch: pytest.MonkeyPatch) -> Claim:
         total = {name: sum(each.get(name, 0) for each in resources) for name in ("CPU", "GPU")}
         for name in ("cluster_resources", "available_resources"):
             monkeypatch.setattr(ray, name, lambda: total | {"memory": 2.0**40})
+        monkeypatch.setattr("gwm.engine.pools.machines", lambda: [*resources, {"memory": 2.0**40}])
 
     found_resources.say_once.cache_clear()
     return claim
@@ -171,6 +172,11 @@ def test_a_pool_on_cpus_grows_with_its_cluster_and_leaves_room_for_the_other_sta
     machines([{"CPU": 32}])
     assert pool.room_in(ray.cluster_resources()) == 32
     assert 32 * pool.num_cpus <= 28
+
+
+def test_a_pool_on_cpus_fills_the_machines_that_it_may_use(machines: Claim) -> None:
+    machines([{"CPU": 2}, GPU_MACHINE])
+    assert Pool.of(StagePlacement()).room_in({"CPU": 2, "memory": 2.0**40}) == 2
 
 
 @pytest.mark.parametrize(
