@@ -83,7 +83,7 @@ class _ShareKeeper(BackpressurePolicy):
 
     def get_total_resources(self) -> Any:
         """Returns the resources that Ray divides among the dataset's stages."""
-        return ExecutionResources.from_resource_dict(self._share.resources)
+        return ExecutionResources.from_resource_dict(dict(self._share.resources))
 
     def can_add_input(self, op: Any) -> bool:  # noqa: ARG002
         """Whether a stage may start a task."""
@@ -241,7 +241,8 @@ class _Resizer(_ShareKeeper):
         are_busy = not (self._workers.num_pending_actors() or self._workers.num_idle_actors())
         if slowest is not self._network or not are_busy or size != self._size:
             return 0
-        return max(0, min(self._queued(self._network), size, allowed - size))
+        lacking: int = min(self._queued(self._network), size, allowed - size)
+        return max(0, lacking)
 
     def _lacking_cpus(self, op: Any) -> int:
         return 0 if op is self._network else super()._lacking_cpus(op)

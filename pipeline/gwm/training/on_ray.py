@@ -191,7 +191,7 @@ class _Trainer(TorchTrainer):
     """
 
     def _create_default_callbacks(self) -> list[Any]:
-        callbacks = super()._create_default_callbacks()
+        callbacks = super()._create_default_callbacks()  # type: ignore[misc]  # typed as Ray Train 1
         return [each for each in callbacks if type(each).__name__ != "PlacementGroupCleanerCallback"]
 
 
@@ -211,7 +211,7 @@ def trainer(job: WorkerJob) -> TorchTrainer:
             num_workers=config.num_workers,
             use_gpu=bool(need.num_gpus),
             resources_per_worker=need.of_each(),
-            label_selector=need.label_selector() or None,
+            label_selector=need.label_selector() or None,  # type: ignore[call-arg]  # typed as Ray Train 1
         ),
         run_config=RunConfig(
             name=CHECKPOINTS,
