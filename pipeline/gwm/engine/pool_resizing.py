@@ -221,13 +221,13 @@ class _Resizer(_ShareKeeper):
 
     def _most_workers_wanted(self) -> int:
         """Notes how many workers the running and the queued tasks need, and returns the most of the latest looks."""
-        num_tasks = self._workers.num_tasks_in_flight()
+        num_tasks: int = self._workers.num_tasks_in_flight()
         if not self._workers.num_idle_actors():  # otherwise the queue waits for a later stage
             num_tasks += self._queued(self._network)
         # Until its first task, a pool is starting and not idle.
         if num_tasks or self._network.metrics.num_inputs_received:
             self._wanted_workers.append(num_tasks)
-        return max(1, *self._wanted_workers)
+        return max([1, *self._wanted_workers])
 
     def _lacking_workers(self, slowest: Any) -> int:
         """Returns how many workers a pool of a stated size lacks.
