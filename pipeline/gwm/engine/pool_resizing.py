@@ -180,7 +180,7 @@ class _Resizer(_ShareKeeper):
         self._later_stages = stages[stages.index(self._network) + 1 :]
         self._size: int = self._workers.current_size()
         """The number of workers that the pool is to have."""
-        self._wanted_workers = deque([self._size], maxlen=LOOKS_WATCHED)
+        self._wanted_workers = deque[int]([self._size], maxlen=LOOKS_WATCHED)
 
     def can_add_input(self, op: Any) -> bool:
         """Whether a stage may start a task. While a pool is too large, it gets fewer tasks than it has workers.
@@ -227,7 +227,7 @@ class _Resizer(_ShareKeeper):
         # Until its first task, a pool is starting and not idle.
         if num_tasks or self._network.metrics.num_inputs_received:
             self._wanted_workers.append(num_tasks)
-        return max([1, *self._wanted_workers])
+        return max(1, *self._wanted_workers)
 
     def _lacking_workers(self, slowest: Any) -> int:
         """Returns how many workers a pool of a stated size lacks.
