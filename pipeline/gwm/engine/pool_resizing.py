@@ -52,6 +52,9 @@ class _Installer(ExecutionCallback):
         executor._cluster_autoscaler.on_executor_shutdown()
         executor._cluster_autoscaler = executor._actor_autoscaler = keeper
         executor._backpressure_policies.append(keeper)
+        # For an idle consumer, Ray starts tasks against all backpressure. A paused job would decode all its inputs.
+        is_consumer_idle = executor._consumer_idling
+        executor._consumer_idling = lambda: not share.gives_way and is_consumer_idle()
 
 
 class _ShareKeeper(BackpressurePolicy):
@@ -80,7 +83,7 @@ class _ShareKeeper(BackpressurePolicy):
 
     def get_total_resources(self) -> Any:
         """Returns the resources that Ray divides among the dataset's stages."""
-        return ExecutionResources.from_resource_dict(self._share.resources)
+        return ExecutionResources.from_resource_dict(dict(self._share.resources))
 
     def can_add_input(self, op: Any) -> bool:  # noqa: ARG002
         """Whether a stage may start a task."""
@@ -177,12 +180,12 @@ class _Resizer(_ShareKeeper):
         self._later_stages = stages[stages.index(self._network) + 1 :]
         self._size: int = self._workers.current_size()
         """The number of workers that the pool is to have."""
-        self._wanted_workers = deque([self._size], maxlen=LOOKS_WATCHED)
+        self._wanted_workers = deque[int]([self._size], maxlen=LOOKS_WATCHED)
 
     def can_add_input(self, op: Any) -> bool:
         """Whether a stage may start a task. While a pool is too large, it gets fewer tasks than it has workers.
 
-        What the network has computed is always written.
+        The stages behind the network go on while the job gives way.
         """
         if op is self._network and self._workers.current_size() > self._size:
             return bool(self._workers.num_tasks_in_flight() < self._size)
@@ -218,7 +221,7 @@ class _Resizer(_ShareKeeper):
 
     def _most_workers_wanted(self) -> int:
         """Notes how many workers the running and the queued tasks need, and returns the most of the latest looks."""
-        num_tasks = self._workers.num_tasks_in_flight()
+        num_tasks: int = self._workers.num_tasks_in_flight()
         if not self._workers.num_idle_actors():  # otherwise the queue waits for a later stage
             num_tasks += self._queued(self._network)
         # Until its first task, a pool is starting and not idle.
@@ -238,7 +241,8 @@ class _Resizer(_ShareKeeper):
         are_busy = not (self._workers.num_pending_actors() or self._workers.num_idle_actors())
         if slowest is not self._network or not are_busy or size != self._size:
             return 0
-        return max(0, min(self._queued(self._network), size, allowed - size))
+        lacking: int = min(self._queued(self._network), size, allowed - size)
+        return max(0, lacking)
 
     def _lacking_cpus(self, op: Any) -> int:
         return 0 if op is self._network else super()._lacking_cpus(op)
