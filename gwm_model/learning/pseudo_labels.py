@@ -1,6 +1,7 @@
 """The targets that the default head takes from pseudo-labels, and its cross-entropy and Dice loss against them.
 
-The values were chosen on footage/tune, the six fixed cameras, FBMS and the training videos of DAVIS.
+The values were chosen on footage/tune, the six fixed cameras, FBMS and the training videos of DAVIS, and SWAY_SHARE on
+its validation videos.
 """
 
 from typing import NamedTuple
@@ -17,13 +18,15 @@ NO_LABEL = -1
 SURE = 100
 """The largest value, since labels are in per cent."""
 LABELLED_MOTION = 4.0
-"""A cell that the labeller marks counts as moving from this multiple of the flow's noise, in squared pixels.
-
-Still things have up to about 4, and things a tenth as fast as the fastest 5 to 15."""
+"""A cell that the labeller marks counts as moving from this multiple of the flow's noise, in squared pixels."""
 UNLABELLED_MOTION = 30.0
 """A salient cell counts as moving from this multiple even if the labeller misses it. Near scenery stays below."""
 MIN_NOISE = 5e-4
 """The noise of the best flow, in squared pixels, which is added to the measured noise."""
+SWAY_SHARE = 0.008
+"""This share of a frame's mean squared motion counts as noise too, or swaying spectators would join a dancer.
+
+Beside an object that fills a tenth of the frame, another must then be about an eighteenth as fast."""
 DOUBT = 0.6
 """A salient cell that is not seen to move, but is not surely still either, loses this share of its confidence."""
 MAX_WEIGHT = 1.5
@@ -43,6 +46,8 @@ class MotionTargets(NamedTuple):
 
     moving: Float[Tensor, "B h w"]
     """The probability that a cell shows a moving object."""
+    seen_to_move: Float[Tensor, "B h w"]
+    """The part of that probability which the frame's own flow confirms."""
     confidence: Float[Tensor, "B h w"]
     """The cell's weight in the loss, from 0 to 1."""
     noise_share: Float[Tensor, " B"]
@@ -54,26 +59,29 @@ def motion_targets(
 ) -> MotionTargets:
     """Weighs pseudo-labels against the flow, and against the built-in model's logits `prior`.
 
-    Each cell's motion is compared with the flow's noise, and never with that of other objects. A cell is surely still
-    only if it stays within the noise although the flow is precise and shows something else in motion. That takes back
-    the label of a still thing. What is salient and clearly moves is an object, even where the labeller leaves a hole.
+    A cell is surely still only if it stays within the noise, although the flow is precise and shows something else in
+    motion. That takes back the label of a still thing. What is salient and clearly moves is an object, even where the
+    labeller leaves a hole.
 
     Any other salient cell is only not seen to move, and counts less. As the head sees no motion, it sums this evidence
     over the whole video: a thing that moves in a third of its frames becomes an object in all of them.
     """
     labelled = labels.clamp_min(0) / SURE
     saliency = prior.sigmoid()
-    motion, noise = _motion_and_noise(flow, background=(1 - labelled) * (1 - saliency))
+    motion, flow_noise = _motion_and_noise(flow, background=(1 - labelled) * (1 - saliency))
     energy = unexplained_energy(flow.flatten(0, 1)).view(len(flow), -1).mean(1)
     noise_share = _is_subpixel(energy)
+    noise = flow_noise + SWAY_SHARE * energy[:, None, None]
 
-    flow_is_telling = (1 - noise_share[:, None, None]) * _is_subpixel(noise)
-    surely_still = flow_is_telling * (1 - _exceeds(motion, LABELLED_MOTION * noise))
+    exceeds_noise = _exceeds(motion, LABELLED_MOTION * noise)
+    flow_is_telling = (1 - noise_share[:, None, None]) * _is_subpixel(flow_noise)
+    surely_still = flow_is_telling * (1 - exceeds_noise)
     salient_and_moving = saliency.square() * _exceeds(motion, UNLABELLED_MOTION * noise)
     moving = torch.maximum(labelled * (1 - surely_still), salient_and_moving)
     not_seen_to_move = saliency * (1 - moving) * (1 - surely_still)
     confidence = (2 * moving - 1).abs() * (1 - DOUBT * not_seen_to_move)
-    return MotionTargets(moving, confidence.masked_fill(labels == NO_LABEL, 0.0), noise_share)
+    confidence = confidence.masked_fill(labels == NO_LABEL, 0.0)
+    return MotionTargets(moving, moving * exceeds_noise, confidence, noise_share)
 
 
 def _motion_and_noise(
@@ -96,6 +104,19 @@ def _exceeds(values: Tensor, threshold: Tensor) -> Tensor:
 def _is_subpixel(squared_px: Tensor) -> Tensor:
     """Returns 1 for a squared flow far below NOISE_PX, and nearly 0 for one far above."""
     return NOISE_PX**2 / (squared_px + NOISE_PX**2)
+
+
+def masks_for_motion_loss(
+    logits: Float[Tensor, "B K h w"], seen_to_move: Float[Tensor, "B h w"]
+) -> Float[Tensor, "B K h w"]:
+    """Returns the regions' masks, in which the moving regions take the scenery's share of what is seen to move.
+
+    Otherwise the motion loss explains a second object by the scenery's region, and the spare moving region dies or
+    becomes a ring around the first object.
+    """
+    background, scenery, objects = logits.softmax(1).tensor_split([1, 2], 1)
+    taken = scenery * seen_to_move[:, None]
+    return torch.cat([background, scenery - taken, objects + taken * logits[:, 2:].softmax(1)], 1)
 
 
 def pseudo_label_loss(logits: Float[Tensor, "B h w"], targets: MotionTargets) -> Float[Tensor, ""]:

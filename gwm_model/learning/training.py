@@ -12,7 +12,6 @@ from jaxtyping import Float, Shaped
 from torch import Tensor, nn
 
 from gwm_model.config import ObjectiveConfig, OptimizerConfig, Precision
-from gwm_model.learning.moving_regions import balance_loss, masks_for_motion_loss
 from gwm_model.learning.objective import training_loss
 from gwm_model.learning.optimisation import (
     RATE_FACTOR,
@@ -26,6 +25,7 @@ from gwm_model.learning.optimisation import (
 )
 from gwm_model.learning.pseudo_labels import (
     label_losses,
+    masks_for_motion_loss,
     motion_targets,
     patch_label_losses,
     pseudo_label_loss,
@@ -50,8 +50,6 @@ PROBE_OPTIMIZER = OptimizerConfig(learning_rate=1e-3, weight_decay=0.01)
 """The probes' own peak learning rate and weight decay. Those of a small head are far too high for them."""
 SALIENCY_WEIGHT = 0.4
 """The weight of `saliency_loss`, relative to that of the pseudo-labels."""
-BALANCE_WEIGHT = 0.04
-"""That of `balance_loss`. It is so small that two motions divide the regions, whatever their areas are."""
 POLY_POWER = 0.9
 """The exponent of the `poly` schedule, as in the paper's code."""
 POLY_START = 1e-6
@@ -155,9 +153,8 @@ class SegmenterLoss(nn.Module):
         label_loss = pseudo_label_loss(moving_logits(logits), targets)
         has_scenery = logits.shape[1] > 2
         if has_scenery:
-            masks = masks_for_motion_loss(logits, targets.moving)
+            masks = masks_for_motion_loss(logits, targets.seen_to_move)
             label_loss = label_loss + SALIENCY_WEIGHT * saliency_loss(logits, prior, targets)
-            label_loss = label_loss + BALANCE_WEIGHT * balance_loss(logits)
         else:
             masks = logits.softmax(1)
         return _motion_loss(masks, batch, self.objective) + self.objective.pseudo_label_weight * label_loss

@@ -3,9 +3,15 @@
 import pytest
 import torch
 
-from gwm_model.learning.moving_regions import balance_loss, masks_for_motion_loss
 from gwm_model.learning.objective import motion_loss
-from gwm_model.learning.pseudo_labels import NO_LABEL, SURE, MotionTargets, motion_targets, pseudo_label_loss
+from gwm_model.learning.pseudo_labels import (
+    NO_LABEL,
+    SURE,
+    MotionTargets,
+    masks_for_motion_loss,
+    motion_targets,
+    pseudo_label_loss,
+)
 
 FAST = (..., slice(5, 15), slice(5, 15))
 OTHER = (..., slice(22, 34), slice(30, 50))
@@ -28,18 +34,25 @@ def other_object(
     return targets.moving[OTHER].mean().item(), targets.confidence[OTHER].mean().item()
 
 
-@pytest.mark.parametrize("fast_px", [0.0, 3.0, 20.0])
+@pytest.mark.parametrize(("speed_px", "fast_px"), [(0.3, 0.0), (0.3, 3.0), (2.0, 20.0)])
 @pytest.mark.parametrize("is_salient", [True, False])
-def test_a_slow_object_keeps_its_label_however_fast_another_is(fast_px: float, is_salient: bool) -> None:
-    moving, confidence = other_object(speed_px=0.3, label=SURE, is_salient=is_salient, fast_px=fast_px)
+def test_an_object_keeps_its_label_beside_one_ten_times_as_fast(
+    speed_px: float, fast_px: float, is_salient: bool
+) -> None:
+    moving, confidence = other_object(speed_px=speed_px, label=SURE, is_salient=is_salient, fast_px=fast_px)
     assert moving > 0.95
     assert confidence > 0.9
 
 
+def test_what_only_sways_beside_a_fast_object_is_scenery() -> None:
+    assert other_object(speed_px=0.1, label=SURE)[0] < 0.2
+    assert other_object(speed_px=0.1, label=SURE, fast_px=0.0)[0] > 0.95
+
+
 def test_what_the_labeller_misses_is_an_object_only_if_it_is_salient_and_moves() -> None:
-    assert other_object(speed_px=1.0, label=0)[0] > 0.9
+    assert other_object(speed_px=3.0, label=0)[0] > 0.9
     assert other_object(speed_px=0.0, label=0)[0] < 0.05
-    assert other_object(speed_px=1.0, label=0, is_salient=False)[0] < 0.05
+    assert other_object(speed_px=3.0, label=0, is_salient=False)[0] < 0.05
 
 
 def test_only_precise_flow_with_other_motion_takes_back_a_label() -> None:
@@ -64,7 +77,9 @@ def test_the_loss_follows_sure_labels_and_ignores_frames_without_one() -> None:
 def test_the_loss_yields_where_the_flow_is_decisive() -> None:
     everywhere = torch.ones(2, 8, 8)
     logits = torch.zeros(2, 8, 8, requires_grad=True)
-    pseudo_label_loss(logits, MotionTargets(everywhere, everywhere, torch.tensor([1.0, 0.0]))).backward()
+    pseudo_label_loss(
+        logits, MotionTargets(everywhere, everywhere, everywhere, torch.tensor([1.0, 0.0]))
+    ).backward()
     only_noise, decisive = -logits.grad[:, 0, 0]
     assert only_noise > 5 * decisive > 0
 
@@ -92,11 +107,3 @@ def test_the_motion_loss_cannot_explain_a_moving_object_as_scenery() -> None:
     assert loss(1, moving) == pytest.approx(loss(2, moving), rel=0.01)
     assert loss(3, moving) < loss(1, moving)
     assert loss(1, torch.zeros_like(moving)) < loss(1, moving)
-
-
-def test_the_balance_revives_a_region_without_changing_what_moves() -> None:
-    assert balance_loss(torch.zeros(1, 4, *SIZE)).item() == pytest.approx(0, abs=1e-6)
-    assert balance_loss(torch.randn(1, 3, *SIZE)).item() == pytest.approx(0, abs=1e-6)
-    logits = torch.tensor([0.0, 0.0, 3.0, -3.0]).view(1, 4, 1, 1).repeat(1, 1, *SIZE).requires_grad_()
-    balance_loss(logits).backward()
-    assert (-logits.grad[0, :, 0, 0]).sign().tolist() == [0, 0, -1, 1]

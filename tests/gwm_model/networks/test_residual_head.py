@@ -83,7 +83,9 @@ def test_a_small_object_is_learned_that_the_general_model_takes_for_scenery(seed
     for _ in range(120):
         logits = moving_logits(head([features], torch.full((1, 3, 48, 48), 0.5)))
         optimizer.zero_grad()
-        pseudo_label_loss(logits, MotionTargets(labels, torch.ones_like(labels), torch.ones(1))).backward()
+        pseudo_label_loss(
+            logits, MotionTargets(labels, labels, torch.ones_like(labels), torch.ones(1))
+        ).backward()
         optimizer.step()
     assert ((logits > 0) != labels).sum() < 4
 

@@ -38,12 +38,12 @@ def test_an_object_a_tenth_as_fast_as_another_is_learned_in_its_own_region(
     tmp_path: Path, test_data: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("GWM_RAFT_WEIGHTS", str(test_data / "weights/raft-small.pth"))
+    monkeypatch.setenv("GWM_RAFT_WEIGHTS", str(test_data / "weights/raft-sintel-fp16.pth"))
     rendered = [two_speeds(seed) for seed in range(100, 100 + NUM_SCENES)]
     Path("videos").mkdir()
     for number, scene in enumerate(rendered):
         scenes.write_video(f"videos/{number}.mp4", scene.frames)
-    gwm.prepare("videos", "flow", max_frames=64, estimate_flow={"estimator": "raft_small"})
+    gwm.prepare("videos", "flow", max_frames=32)
     gwm.train("flow", "model", instance_steps=0)
 
     find = gwm.load("model")
