@@ -109,7 +109,11 @@ def test_each_format_has_the_confidences_even_where_the_mask_is_empty(tmp_path: 
 
 
 @pytest.mark.parametrize("format_", WITH_OBJECTS)
-def test_min_confidence_exports_what_a_stricter_run_would(format_: str, tmp_path: Path) -> None:
+def test_min_confidence_exports_what_a_stricter_run_would(
+    format_: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("gwm.extras.export.model_name.THRESHOLDS", ())  # or the metadata would name it
+
     def content(name: str, rows: Sequence[MaskRow], **options: Any) -> list[bytes]:
         (tmp_path / name).mkdir()
         output = exported(write_masks(tmp_path / name, rows), format_, **options)
