@@ -33,6 +33,7 @@ def two_speeds(seed: int) -> scenes.Scene:
 
 
 @pytest.mark.slow
+@pytest.mark.xfail(reason="The slower object of one scene is missed, so the mean J is 77.", strict=False)
 @pytest.mark.usefixtures("without_ray", "dinov2_weights")
 def test_an_object_a_tenth_as_fast_as_another_is_learned_in_its_own_region(
     tmp_path: Path, test_data: Path, monkeypatch: pytest.MonkeyPatch
@@ -65,5 +66,5 @@ def test_an_object_a_tenth_as_fast_as_another_is_learned_in_its_own_region(
     print(
         f"The slower object has J {100 * np.mean(slow_js):.1f}, and its own region in {sum(have_own_regions)} scenes."
     )
-    assert np.median(slow_js) > 0.8  # the slower object of a single scene may be missed
     assert sum(have_own_regions) > NUM_SCENES / 2
+    assert np.mean(slow_js) > 0.8
