@@ -39,9 +39,9 @@ MAX_TILES = 8
 CONFIG_FILE = "segmenter.json"
 WEIGHTS_FILE = "segmenter.safetensors"
 """The files of a segmenter's folder."""
-COMPACT_KEY = "compact_detector"
-"""The key in CONFIG_FILE that marks a model of `gwm distill`."""
 
+MOBILENET = "mobilenetv3_large_100.ra_in1k"
+"""The pretrained backbone for small networks, as timm names it."""
 BACKBONE_VARIABLE = "GWM_BACKBONE_WEIGHTS"
 RAFT_VARIABLE = "GWM_RAFT_WEIGHTS"
 """Environment variables that each name a weights file or an http(s) URL to use instead of the default download."""

@@ -6,10 +6,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from gwm_model.config import BackboneConfig
-from gwm_model.detector.compact.mobilenet import published_mobilenet
 from gwm_model.errors import first_line
 from gwm_model.flow.raft_weights import downloaded_checkpoint
-from gwm_model.networks.hub import HUB_FILE, hub_file, published_dinov2
+from gwm_model.networks.hub import HUB_FILE, hub_file, published_dinov2, published_mobilenet
 from gwm_model.postprocessing.sam import published_sam
 
 PAPER_BACKBONES = ("vit_base_patch8_224.dino", "vit_small_patch8_224.dino")

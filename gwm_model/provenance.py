@@ -109,12 +109,6 @@ def of_segmenter(description: Mapping[str, Any], instance_labels: str) -> RestsO
     return frozenset(names)
 
 
-def of_detector(description: Mapping[str, Any], backbone: str) -> RestsOn:
-    """Returns the list in a compact detector's segmenter.json. Without one, only its backbone is known."""
-    recorded = recorded_in(description)
-    return of_backbone(backbone) | {UNRECORDED} if recorded is None else recorded
-
-
 def videos_in(description: Mapping[str, Any]) -> VideoMarks:
     """Returns the videos that a segmenter.json lists. Without a list, only a linear probe has surely seen none."""
     if VIDEOS_KEY in description:

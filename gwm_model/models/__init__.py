@@ -1,4 +1,4 @@
-"""The kinds of model that gwm can run, one module for each. `registry.py` lists them, and `interface.py` says how.
+"""What a kind of model must give to gwm (`interface.py`), and the segmenter as such a kind.
 
-These modules import torch only when they load weights, because a rerun with nothing to do asks them too.
+The module of a kind imports torch only when it loads weights, because a rerun with nothing to do asks it too.
 """

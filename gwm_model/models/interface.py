@@ -5,12 +5,11 @@ description has a section under the key of the model's kind. Any kind may add `c
 `example_images` and `rests_on` beside that section.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
-from gwm_model.detector.compact.scale import AreaResizer, Pyramid
 from gwm_model.provenance import UNRECORDED, RestsOn
 from gwm_model.stills import Downscaler
 
@@ -33,11 +32,9 @@ class Capabilities:
     """Whether its predictor has a `segmenter`, whose features can judge motion and label objects for another model."""
     is_trainable: bool = False
     """Whether that segmenter can be trained further, and fitted to examples."""
-    own_scale: Pyramid | None = None
-    """The sizes at which it sees images, if it chooses them itself. `own_resizer` then prepares its input, and
-    `tiles` enlarges that input instead of cutting it."""
-    own_resizer: type[Downscaler] = AreaResizer
-    """What resizes images to the side of `own_scale`."""
+    own_downscaler: Callable[[float], Downscaler] | None = None
+    """From a zoom to what prepares its input, if it chooses the size of its input itself. `tiles` then enlarges that
+    input instead of cutting it."""
     describes_objects: bool = False
     """Whether the appearance of its objects in a video is taken from its input, and stored with their masks. If not,
     tracking decodes the video again."""
@@ -45,6 +42,8 @@ class Capabilities:
     """For each format of `gwm export` that it has, the `module:function` from a predictor and metadata to the file."""
     rests_on: RestsOn = frozenset({UNRECORDED})
     """The names of the pretrained weights behind it, which `provenance.TERMS` explains."""
+    advice_if_unfamiliar: str = "use a model that has learned from such images"
+    """What a user can do about images that it flags with `DetectorOutput.is_unfamiliar`."""
 
 
 class ModelKind(Protocol):

@@ -19,8 +19,8 @@ CAPABILITIES = Capabilities(
     has_features=True,
     is_trainable=True,
     exporters={
-        "onnx": "gwm_model.extras.export:onnx_file",
-        "torch_export": "gwm_model.extras.export:program_file",
+        "onnx": "gwm_model.export:onnx_file",
+        "torch_export": "gwm_model.export:program_file",
     },
 )
 

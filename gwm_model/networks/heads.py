@@ -8,7 +8,7 @@ image skip brings in the image itself at mask resolution: the patch features are
 `UNet` is the paper's small alternative, trained from scratch. The paper gives no widths, so the first level's is a
 setting.
 
-`LinearProbe` is one linear layer on the same feature maps, trained on still images (in `extras/adapt/`). Its two
+`LinearProbe` is one linear layer on the same feature maps, trained on still images (by `gwm adapt`). Its two
 regions are the background and the object, in this order.
 """
 

@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from gwm_model.config import BACKBONE_VARIABLE, BackboneConfig
+from gwm_model.config import BACKBONE_VARIABLE, MOBILENET, BackboneConfig
 from gwm_model.errors import first_line
 from gwm_model.networks.dinov2 import SIZES, TRAINED_ON
 from gwm_model.networks.weights import LOGGER
@@ -13,6 +13,7 @@ HUB_FILE = "model.safetensors"
 """The name of the weights file in a Hugging Face repository."""
 TIMM_FILES = (HUB_FILE, "open_clip_model.safetensors")
 """The names under which timm looks for safetensors weights."""
+MOBILENET_REVISION = "96f46a1c52932f27492dff66c72378eb99b443a7"
 COMMIT = re.compile(r"[0-9a-f]{40}")
 MAX_ANSWER_WAIT_S = 300
 """The hub must answer within HF_HUB_ETAG_TIMEOUT, which is 10 s by default, but at most within this time."""
@@ -61,6 +62,11 @@ def cached_timm_weights(repository: str) -> str | None:
         if cached := _cached_file(repository, filename, "main"):
             return cached
     return None
+
+
+def published_mobilenet() -> str:
+    """Returns the path of MobileNetV3's weights, downloading them unless cached. Raises OSError if that fails."""
+    return hub_file(f"timm/{MOBILENET}", HUB_FILE, MOBILENET_REVISION)
 
 
 def reach_hub(repository: str) -> None:

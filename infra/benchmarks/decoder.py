@@ -23,7 +23,7 @@ from quality import FRAMES, TRUTH, cache_calls, features_of, gwm, with_surround
 
 from gwm.extras.evaluate.metrics import boundary_f, jaccard
 from gwm_model.config import RefineConfig
-from gwm_model.extras.export import export_onnx
+from gwm_model.export import export_onnx
 from gwm_model.images import anchor_positions, encode_downscaled
 from gwm_model.inference.object_finder import ObjectFinder, load_object_finder
 from gwm_model.networks.backbone import Backbone

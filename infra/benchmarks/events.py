@@ -21,11 +21,11 @@ import cv2
 import numpy as np
 from common import DATA, measured, report, rounded
 
+from gwm.commands.export import export
 from gwm.config import EventsConfig, ExportConfig, SegmentConfig
 from gwm.engine.job import Job
 from gwm.extras.demo.scenes import render_scene, write_video
-from gwm.extras.export.export import export
-from gwm.extras.export.times import arrow_table
+from gwm.extras.recordings.export.times import arrow_table
 from gwm.formats.dataset import Dataset, unit_id
 from gwm.formats.manifest import input_key, shard_metadata, write_part
 from gwm.formats.masks import MaskRow, mask_table, with_times_and_boxes

@@ -250,7 +250,7 @@ def main() -> None:
     given: argparse.Namespace = parser.parse_args()
     runs, cache = given.work.absolute() / "runs" / f"seed-{given.seed}", given.work / "cache"
     mock.patch.dict(sys.modules, ray=None).start()  # Ray's workers would not use the cache
-    mock.patch("gwm.extras.adapt.motion.TrainConfig", partial(TrainConfig, seed=given.seed)).start()
+    mock.patch("gwm.adaptation.motion.TrainConfig", partial(TrainConfig, seed=given.seed)).start()
     cache_calls(Backbone, "forward", cache, features_of)
     cache_calls(FlowEstimator, "__call__", cache, lambda flow: (flow.weights_sha256, flow.precision))
     general_segmenter().save_pretrained(runs / "general")

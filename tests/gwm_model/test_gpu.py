@@ -12,7 +12,7 @@ from torch.nn import functional as F
 
 from gwm_model import load_flow_estimator, load_object_finder, save_segmenter
 from gwm_model.config import BackboneConfig, ObjectiveConfig, OptimizerConfig, SegmenterConfig
-from gwm_model.extras.export import export_program
+from gwm_model.export import export_program
 from gwm_model.learning.cuda_graphs import GraphedBackpropagation
 from gwm_model.learning.objective import training_loss
 from gwm_model.learning.pseudo_labels import NO_LABEL, SURE

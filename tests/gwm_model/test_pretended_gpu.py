@@ -12,9 +12,9 @@ import torch
 from torch.nn import functional as F
 from torchvision.models.optical_flow import raft_small
 
+from gwm.adaptation.examples.probe import Example, ExampleLearner
+from gwm.adaptation.still_image_probe import agreement, initial_pseudo_labels, learn_linear_probe
 from gwm_model.config import BackboneConfig, ObjectiveConfig, OptimizerConfig, SegmenterConfig, Supervision
-from gwm_model.extras.adapt.examples import Example, ExampleLearner
-from gwm_model.extras.adapt.still_image_probe import agreement, initial_pseudo_labels, learn_linear_probe
 from gwm_model.flow.raft import Raft
 from gwm_model.inference.object_finder import ObjectFinder
 from gwm_model.learning.pseudo_labels import NO_LABEL, SURE

@@ -15,11 +15,14 @@ from tests.helpers.paths import PROJECT
 JOBS = ("prepare", "segment", "adapt")
 LEARNERS = ("train", "adapt", "segment")
 PRINTED_BY: Mapping[str, tuple[str, ...]] = {
+    "adaptation/": ("adapt", "segment"),
     "cli/": (*CONFIGS,),
     "cli/dry_run.py": ("prepare",),
     "cli/final_summary.py min_quality min_object_score min_confidence": ("export",),
     "cli/final_summary.py prune decode.skip_noai max_failed_share": ("prepare", "segment"),
     "cli/final_summary.py model write_objects": ("segment",),
+    "commands/adapt.py": ("adapt",),
+    "commands/export.py": ("export",),
     "commands/prepare.py": ("prepare",),
     "cli/jobs.py tracking.uri": (*JOBS, "train", "evaluate"),
     "cli/unfinished.py part": (),  # it names the job that writes an input, with its command
@@ -42,7 +45,6 @@ PRINTED_BY: Mapping[str, tuple[str, ...]] = {
     "engine/progress.py": JOBS,
     "engine/resolve.py": (*JOBS, "evaluate"),
     "engine/resources.py num_workers placement.train_worker.num_gpus": ("train",),
-    "extras/adapt/": ("adapt", "segment"),
     "extras/demo/": (),
     "extras/distill/": ("distill",),
     "extras/evaluate/": ("evaluate", "train"),
@@ -56,8 +58,8 @@ PRINTED_BY: Mapping[str, tuple[str, ...]] = {
     "extras/evaluate/unlabelled/": ("evaluate",),
     "extras/evaluate/validation_images.py": ("train", "distill"),
     "extras/export/": ("export",),
-    "extras/export/changes.py prune": ("prepare", "segment"),  # the sentence names the command
     "extras/recordings/": ("segment",),
+    "extras/recordings/export/": ("export",),
     "extras/recordings/status.py min_quality": ("export",),
     "extras/recordings/time_of_day.py": ("segment", "export"),
     "extras/recordings/videos.py": ("segment", "export"),
@@ -72,7 +74,7 @@ PRINTED_BY: Mapping[str, tuple[str, ...]] = {
     "formats/": (*JOBS, "train", "evaluate", "export"),
     "formats/checkpoints.py": ("train",),
     "formats/flow_reader.py": ("train",),
-    "formats/masks.py": ("segment", "export"),
+    "formats/originals.py": ("segment", "export"),
     "formats/migrate.py max_frames": ("prepare",),
     "formats/migrate.py tracks.num_objects": ("segment",),
     "formats/model.py": ("segment", "evaluate", "serve"),
@@ -90,6 +92,8 @@ PRINTED_BY: Mapping[str, tuple[str, ...]] = {
     "report/": ("segment",),
     "report/training.py": ("train",),
     "resume/": ("prepare", "segment"),
+    "resume/input_changes.py": ("export",),
+    "resume/input_changes.py prune": ("prepare", "segment"),  # the sentence names the command
     "resume/ keep_columns": ("segment",),
     "resume/ max_frames": ("prepare",),
     "roi/": JOBS,

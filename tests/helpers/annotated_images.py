@@ -9,9 +9,9 @@ import cv2
 import numpy as np
 import PIL.Image
 
+from gwm.adaptation.examples.files import read_example_masks
+from gwm.adaptation.examples.images import ExampleSearch, read_example
 from gwm.config import DecodeLimits
-from gwm.extras.adapt.example_files import read_example_masks
-from gwm.extras.adapt.example_images import ExampleSearch, read_example
 from gwm.inputs.sources import find_images
 from gwm.media.images import Mask
 from gwm.media.pictures import encode_mask_png

@@ -3,8 +3,8 @@
 from pathlib import Path
 from typing import Any
 
+from gwm.commands.export import export
 from gwm.config import ExportConfig
-from gwm.extras.export.export import export
 from tests.helpers.stages import StagesOfSegment
 
 

@@ -47,17 +47,16 @@ SLOW_GROUPS = {
         "pipeline/training/",
     ),
     "quality": ("gwm_model/", "pipeline/end_to_end/test_one_inference_path.py", "pipeline/extras/evaluate/"),
-    "recordings": ("gwm_model/extras/cameras/", "gwm_model/extras/tracks/", "pipeline/extras/recordings/"),
+    "recordings": ("pipeline/extras/recordings/",),
     "adapt": (
-        "gwm_model/extras/adapt/",
+        "pipeline/adaptation/",
         "pipeline/end_to_end/test_classes.py",
-        "pipeline/extras/adapt/",
         "pipeline/extras/demo/",
         "pipeline/extras/distill/",
         "pipeline/extras/review/",
     ),
     "export": (
-        "gwm_model/extras/test_export.py",
+        "gwm_model/test_export.py",
         "pipeline/end_to_end/test_builtin.py",
         "pipeline/end_to_end/test_learned_objects.py",
         "pipeline/extras/export/",
@@ -74,23 +73,27 @@ SLOW_GROUPS = {
 """How the paths of each group's files begin; the longest match counts."""
 
 VARIANTS = (
-    "gwm_model/extras/",
+    "gwm_model/test_export.py",
+    "pipeline/adaptation/",
     "pipeline/end_to_end/test_classes.py",
     "pipeline/end_to_end/test_learned_objects.py",
     "pipeline/end_to_end/test_one_inference_path.py",
     "pipeline/extras/",
-    "pipeline/masks/test_light_detector.py",
 )
 """How the paths of the applications' files begin. `holds_variants` has the exceptions."""
 
 PROVE_SHARED_CODE = (
-    "gwm_model/extras/cameras/test_views.py",
-    "pipeline/extras/adapt/test_examples.py",
+    "pipeline/adaptation/test_examples.py",
+    "pipeline/extras/distill/detector/test_compact_parts.py",
+    "pipeline/extras/distill/detector/test_light_network.py",
+    "pipeline/extras/distill/detector/test_motion.py",
+    "pipeline/extras/distill/detector/test_scaling.py",
     "pipeline/extras/distill/test_distill.py",
     "pipeline/extras/distill/test_familiarity.py",
     "pipeline/extras/distill/test_without_teacher.py",
     "pipeline/extras/evaluate/test_class_scores.py",
     "pipeline/extras/evaluate/test_datasets.py",
+    "pipeline/extras/recordings/algorithms/cameras/test_views.py",
     "pipeline/extras/recordings/test_long_videos.py",
     "pipeline/extras/recordings/test_one_clock.py",
     "pipeline/extras/recordings/test_time_of_day.py",

@@ -7,9 +7,9 @@ from typing import Any
 import cv2
 import numpy as np
 
+from gwm.commands.export import export
 from gwm.common.fingerprint import result_values
 from gwm.config import ExportConfig, SegmentConfig
-from gwm.extras.export.export import export
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import MaskRow, mask_table, with_times_and_boxes
 from gwm.formats.rle import encode_mask

@@ -30,8 +30,8 @@ REVIEWED = {
     GWM / "common": "one module for each thing that all layers need, from errors to the text of files",
     GWM / "config.py": "all options, and nothing else",
     GWM / "engine": "a job at work, from its stages to its devices",
-    GWM / "extras/adapt": "one module for each kind of input that a model adapts to, and for their plan",
     GWM / "extras/distill": "one module for each step from videos or examples to a checked detector",
+    GWM / "extras/distill/detector": "one module for each step from labels to objects",
     GWM / "extras/evaluate": "the steps of scoring masks and tracks; objects have a folder of their own",
     GWM / "extras/export": "one module for each family of formats",
     GWM / "formats": "one module for each thing that an output holds",
@@ -40,7 +40,6 @@ REVIEWED = {
     GWM / "resume": "one module for each question that a rerun asks, and one that deletes",
     GWM / "training": "the training job, from its batches to its validation",
     PROJECT / "gwm_model/detector": "one module for each step from labels to objects",
-    PROJECT / "gwm_model/detector/compact": "the same steps for the compact detector",
     PROJECT / "gwm_model/networks": "one module for each network or part of one",
 }
 MAX_FUNCTION_LINES = 60
@@ -84,8 +83,20 @@ def test_a_command_is_one_function_of_its_module(command: str) -> None:
     assert command in dict(functions(GWM / folder / f"{command}.py"))
 
 
-@pytest.mark.parametrize("folder", ["flow", "training", "masks", "engine", "tracking"])
-def test_the_three_jobs_and_the_engine_do_not_mention_students(folder: str) -> None:
+APPLICATIONS = re.compile(
+    r"student|per.camera|camera.?network|distil|compact.?detector|extras[./]", re.IGNORECASE
+)
+
+
+@pytest.mark.parametrize("folder", ["flow", "training", "masks"])
+def test_the_three_jobs_name_neither_recordings_nor_distilling(folder: str) -> None:
+    modules = list((GWM / folder).rglob("*.py"))
+    assert modules
+    assert {path.name: found[0] for path in modules if (found := APPLICATIONS.search(path.read_text()))} == {}
+
+
+@pytest.mark.parametrize("folder", ["engine", "tracking"])
+def test_the_engine_does_not_mention_students(folder: str) -> None:
     modules = list((GWM / folder).rglob("*.py"))
     assert modules
     assert not [path.name for path in modules if "student" in path.read_text().lower()]
@@ -176,7 +187,7 @@ def test_commands_import_no_library_that_they_may_not_need() -> None:
         "flow.decode_clip",
         "flow.write_flow_shard",
         "masks.job",
-        "extras.export.export",
+        "commands.export",
     )
     imports = "\n".join(f"import gwm.{module}" for module in (*around, "extras.recordings.students.job"))
     assert run_with_blocked({"torch", "scipy", "mlflow"}, imports) == ""

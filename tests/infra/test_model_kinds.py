@@ -5,11 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from gwm_model.models.registry import KINDS
-from tests.helpers.paths import PROJECT
+from gwm.formats.model_kinds import KINDS
 from tests.helpers.sources import GWM, SOURCES, run_with_blocked
 
-OPENERS = {PROJECT / "gwm_model/models/registry.py", GWM / "formats/model.py"}
+OPENERS = {GWM / "formats/model_kinds.py", GWM / "formats/model.py", GWM / "extras/distill/models.py"}
 CLASS_OF_A_KIND = r"\b(Segmenter|ObjectFinder|RegionPredictor|VideoPredictor|Compact[A-Z]\w*)\b"
 WAYS_TO_ASK = (
     r"is_(compact|segmenter)",
@@ -19,7 +18,7 @@ WAYS_TO_ASK = (
     r"""(hasattr|getattr)\((?!config)[^,]*, "(segmenter|detector|pyramid)""",
     r"""(COMPACT_KEY|"compact_detector") (not )?in """,
     r"capabilities\.name (==|!=|in) ",
-    r"gwm_model\.models\.(registry|segmenter|compact)",
+    r"formats\.model_kinds|gwm_model\.models\.segmenter|detector\.kind",
 )
 KIND_TEST = re.compile("|".join(WAYS_TO_ASK))
 CALLERS = ("cli", "masks", "report", "tracking", "extras/export", "extras/serve", "extras/evaluate/objects")
@@ -40,7 +39,7 @@ def test_no_other_module_asks_for_the_kind_of_a_model() -> None:
         'hasattr(finder, "segmenter")',
         "COMPACT_KEY in description",
         "model.capabilities.name == 'a segmenter'",
-        "from gwm_model.models.registry import kind_of",
+        "from gwm.formats.model_kinds import kind_of",
         "match finder:\n case ObjectFinder(): pass",
     ],
 )
@@ -50,8 +49,12 @@ def test_each_way_to_ask_is_noticed(source: str) -> None:
 
 def test_commands_that_run_a_model_use_only_its_interface() -> None:
     paths = [path for folder in CALLERS for path in Path(GWM, folder).rglob("*.py")]
-    paths += [*GWM.glob("commands/segment*.py"), GWM / "extras/evaluate/score_model.py"]
-    behind_it = re.compile(r"\.(segmenter|compact_detector)\(|\b(ObjectFinder|Compact[A-Z]\w*)\b")
+    paths += [
+        *GWM.glob("commands/segment*.py"),
+        GWM / "commands/export.py",
+        GWM / "extras/evaluate/score_model.py",
+    ]
+    behind_it = re.compile(r"\.segmenter\(|\bdetector_of\(|\b(ObjectFinder|Compact[A-Z]\w*)\b")
     assert [path for path in paths if behind_it.search(path.read_text())] == []
 
 

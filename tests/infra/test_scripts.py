@@ -219,8 +219,8 @@ def test_test_fails_if_the_checks_or_the_tests_do(checkout: Checkout, failing: s
 def test_the_core_and_each_slow_group_can_be_run_alone(checkout: Checkout) -> None:
     assert checkout.run("test", "core", "-x").returncode == 0
     (call,) = checkout.calls("-m pytest")
-    extras = {str(path.relative_to(PROJECT)) for path in PROJECT.glob("tests/*/extras")}
-    assert set(re.findall(r"--ignore (\S+)", call)) == extras
+    ignored = {PROJECT / path for path in re.findall(r"--ignore (\S+)", call)}
+    assert ignored == {*PROJECT.glob("tests/*/extras"), *PROJECT.glob("tests/*/adaptation")}
     assert call.endswith(" -x")
     assert checkout.run("test", "variants", "-x").returncode == 0
     assert checkout.calls("-m pytest")[0].endswith(" -m variant and not slow and not by_hand -x")

@@ -38,7 +38,7 @@ def test_the_users_own_value_stands(library: str, tmp_path: Path) -> None:
 
 
 def test_a_worker_that_imports_only_the_light_network_has_it_off(tmp_path: Path) -> None:
-    program = "import gwm_model.detector.compact.onnx_network"
+    program = "import gwm.extras.distill.detector.onnx_network"
     assert value_at_import("onnxruntime", program, tmp_path) == "1"
 
 

@@ -17,10 +17,10 @@ import pytest
 from PIL import Image
 from pycocotools import mask as coco
 
+from gwm.adaptation.plan import objective_of
 from gwm.cli.main import main
 from gwm.common.console import say_once
 from gwm.common.errors import DONE, PARTIAL
-from gwm.extras.adapt.plan import objective_of
 from gwm.formats.flow_reader import FrameReader, open_flow_dataset
 from gwm.formats.names import sequence_name
 from gwm.formats.record import read_record

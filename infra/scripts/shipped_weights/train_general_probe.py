@@ -25,8 +25,7 @@ from probe_composites import CutOut, composite, is_whole_and_clear
 from torch import Tensor
 from torch.nn import functional as F
 
-from gwm_model.config import RefineConfig, SegmenterConfig
-from gwm_model.extras.adapt.still_image_probe import (
+from gwm.adaptation.still_image_probe import (
     PICTURE_PATCH_PX,
     choose_map,
     fit_probe,
@@ -36,6 +35,7 @@ from gwm_model.extras.adapt.still_image_probe import (
     object_logits,
     without_halo,
 )
+from gwm_model.config import RefineConfig, SegmenterConfig
 from gwm_model.images import Image, resize_image
 from gwm_model.inference.object_finder import ObjectFinder, read_image
 from gwm_model.inference.predictor import pixels_of_tensor

@@ -9,8 +9,8 @@ import torch
 from safetensors.torch import save_file
 
 from gwm.common.torch_setup import set_up_torch
-from gwm_model.extras.tracks.composites import OBJECT_PX, composite
-from gwm_model.extras.tracks.separator import WEIGHTS_FILE, Separator
+from gwm.extras.recordings.algorithms.tracks.composites import OBJECT_PX, composite
+from gwm.extras.recordings.algorithms.tracks.separator import WEIGHTS_FILE, Separator
 
 NUM_STEPS = 8000
 LEARNING_RATE = 5e-3

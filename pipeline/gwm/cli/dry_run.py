@@ -158,7 +158,7 @@ def _segment(config: SegmentConfig) -> dict[str, Any]:
 
 
 def _adapt(config: AdaptConfig) -> dict[str, Any]:
-    from gwm.extras.adapt.plan import check_rerun, inputs_of  # it imports torch
+    from gwm.adaptation.plan import check_rerun, inputs_of  # it imports torch
 
     if read_record(config.output) and not is_registered(config.model or "") and _runs_here(config):
         check_rerun(config, inputs_of(config))
@@ -166,7 +166,7 @@ def _adapt(config: AdaptConfig) -> dict[str, Any]:
 
 
 def _distill(config: DistillConfig) -> dict[str, Any]:
-    from gwm.extras.adapt.plan import inputs_of  # it imports torch
+    from gwm.adaptation.plan import inputs_of  # it imports torch
     from gwm.extras.distill.plan import check_can_learn, checked_examples
 
     checked_examples(config)

@@ -170,9 +170,6 @@ def demo(
         str | None, typer.Option("--videos", metavar="PATH", help="Use your videos instead of rendered ones.")
     ] = None,
     debug: Debug = False,
-    _paper: Annotated[
-        bool, typer.Option("--paper", hidden=True)
-    ] = False,  # scripts pass it for the same demo
 ) -> int:
     """Runs the whole pipeline on rendered videos, or on the user's."""
     # It starts a Ray of its own, whose settings Ray reads when it is imported.

@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from typing import Any
 
-JOBS = ("prepare", "train", "segment")
+IN_COMMANDS = ("prepare", "train", "segment", "adapt", "export")
 """The commands in `commands/`. Any other one is `extras/NAME/NAME.py`."""
 
 Implementation = Callable[..., Mapping[str, Any]]
@@ -13,7 +13,7 @@ Implementation = Callable[..., Mapping[str, Any]]
 
 def function_of(name: str) -> Implementation:
     """Imports and returns the function that implements a command, whose libraries take seconds to import."""
-    module = f"commands.{name}" if name in JOBS else f"extras.{name}.{name}"
+    module = f"commands.{name}" if name in IN_COMMANDS else f"extras.{name}.{name}"
     function: Implementation = getattr(import_module(f"gwm.{module}"), name)
     return function
 

@@ -1,1 +1,1 @@
-"""The commands prepare, train and segment. Each one combines its job with the `extras/` that it needs."""
+"""The commands that join jobs and applications. A command of one application alone is in its folder in `extras/`."""

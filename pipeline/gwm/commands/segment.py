@@ -3,35 +3,34 @@
 What only videos need is imported from `extras/recordings` once there is a video.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
+from gwm.adaptation.layout import ADAPTATION
 from gwm.commands.segment_plan import FIRST_INPUTS, SegmentPlan, job_with_model, plan_segment
-from gwm.common.console import say
+from gwm.common.console import say, say_once
 from gwm.common.errors import GwmError
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.job_run import JobRun
 from gwm.engine.marking import accept_inputs, marks_output
 from gwm.engine.run import Run, open_run
-from gwm.extras.adapt.layout import ADAPTATION
 from gwm.extras.render.cutout_writer import CutoutWriter
 from gwm.extras.render.overlays import write_overlays
-from gwm.extras.render.write_overlay import draw_small_part
 from gwm.formats import ownership
-from gwm.formats.camera_networks import CameraNetworks
 from gwm.formats.dataset import Dataset
-from gwm.formats.manifest import ShardEntry
 from gwm.formats.model import Model, write_cached_logits
+from gwm.formats.side_files import STUDENTS
 from gwm.formats.validation import read_validation
-from gwm.masks.chunks import DrawOverlay
+from gwm.io import storage
+from gwm.masks.chunks import StandIns
 from gwm.masks.flagged import flagged_summary
 from gwm.masks.image_files import FileWriter
 from gwm.masks.job import masks_rest_on, own_model, tidy_output, write_masks
 from gwm.masks.merging import record_merging
 from gwm.masks.quality import quality_metrics
+from gwm.masks.segment_images import SegmentImages
 from gwm.masks.unfinished_videos import unfinished_videos
 from gwm.report.masks import Section, write_segment_report
 from gwm.resume.shared_names import reserve_own_folder
@@ -40,8 +39,15 @@ from gwm.resume.videos import videos_of
 from gwm_model.provenance import with_terms
 
 if TYPE_CHECKING:
-    from gwm.extras.adapt.plan import LearningPlan
-    from gwm.extras.adapt.steps import Step
+    from gwm.adaptation.plan import LearningPlan
+    from gwm.adaptation.steps import Step
+
+SLOW_JOB_S = 300.0
+"""The time of all workers' networks after which a job counts as slow."""
+TRY_DISTILL = (
+    "gwm: for many images of the same scenes, gwm distill turns this model into a detector that is several times as "
+    "fast; gwm distill --help has examples."
+)
 
 
 @marks_output
@@ -62,32 +68,24 @@ def segment_with_model(
 ) -> dict[str, Any]:
     """Segments all inputs with a trained model, and writes the masks, the run's summary and its report."""
     inputs = plan.inputs
-    registration = registration or {}
     rests_on = masks_rest_on(job)
     job = job.begin(inputs.root, plan.kept_types, rests_on)
     reserve_own_folder(job.output, inputs.spec, inputs)
     plan.roi.keep_in(job.output)
     accept_inputs(inputs)
-    writers = file_writers(job)
     with run.start(job, plan.workload, unit="chunks") as running:
         say_how_to_speed_up(job, plan)
-        draw_overlay = train_camera_networks(run, running, plan) if job.config.fast_path else None
+        stand_ins = train_camera_networks(run, running, plan) if job.config.fast_path else None
         running.logger.use_model(cast("Model", job.model).sha256)
-        write_masks(running, inputs, writers, draw_overlay)
-        tracks = track_objects(running, inputs) if job.config.write_objects else {}
-        tidy_output(running, inputs, writers)
-        rendered = render_videos(running, plan)
+        write_masks(running, inputs, file_writers(job), stand_ins, after_unit=suggest_distilling)
+        results: dict[str, Any] = {}
+        for step in LATER_STEPS:
+            results |= step(running, plan)
         summary = running.write_summary(
             images=running.totals.num_rows,
             errors=running.totals.num_errors,
             rests_on=with_terms(rests_on | job.output.record.rests_on),
-            **running.sum_up(),
-            **flagged_summary(job.output, running.entries),
-            **record_merging(running),
-            **check_recordings(running, inputs),
-            **rendered,
-            **validation_of(job, running.entries),
-            **{**registration, **tracks},
+            **{**results, **(registration or {})},
         )
     check_coverage(running, plan, summary)
     sections = report_sections(running, inputs)
@@ -123,28 +121,37 @@ def say_how_to_speed_up(job: Job[SegmentConfig], plan: SegmentPlan) -> None:
         )
 
 
-def train_camera_networks(run: Run, running: JobRun, plan: SegmentPlan) -> DrawOverlay | None:
-    """Trains the per-camera networks that unfinished videos lack.
+def suggest_distilling(running: JobRun) -> None:
+    """Names `gwm distill` once an instance head has worked for so long that a compact detector may pay."""
+    if running.totals.seconds[SegmentImages.name()] < SLOW_JOB_S:
+        return
+    model = cast("Model", running.job.model)
+    if running.job.config.write_objects and model.finds_instances and model.capabilities.has_features:
+        say_once(TRY_DISTILL)
 
-    Returns what draws the default, small overlay videos along with the masks, unless they must wait for tracks.
-    """
-    videos = unfinished_videos(running, plan.inputs)
-    if not videos:
-        return None
-    from gwm.extras.recordings.students.job import StudentTraining, fits_small_overlays
 
+def train_camera_networks(run: Run, running: JobRun, plan: SegmentPlan) -> StandIns | None:
+    """Trains the per-camera networks that unfinished videos lack; returns all of the output's, if it may have any."""
     job = running.job
+    videos = unfinished_videos(running, plan.inputs)
+    if not videos and not storage.is_folder(storage.join(job.output.url, STUDENTS)):
+        return None
+    from gwm.extras.recordings.students.job import StudentTraining
+
     training = StudentTraining(run, retries=plan.learning is None)  # else this command has just tried them
-    training.train(running, videos, on_motion="direct" in plan.contents and plan.config.makes_model)
-    has_small_overlays = job.config.write_files and plan.config.write_files is None
-    if has_small_overlays and not job.config.write_objects and fits_small_overlays(job, videos):
-        return partial(draw_small_part, job.output)
-    return None
+    return training.train(
+        running,
+        videos,
+        on_motion="direct" in plan.contents and plan.config.makes_model,
+        with_small_overlays=bool(job.config.write_files) and plan.config.write_files is None,
+    )
 
 
-def track_objects(running: JobRun, inputs: JobInputs) -> dict[str, Any]:
-    """Tracks the objects of the videos that lack tracks; returns their part of the summary."""
-    videos = list(videos_of(inputs, running.job.output))
+def track_objects(running: JobRun, plan: SegmentPlan) -> dict[str, Any]:
+    """Tracks the objects of the videos that lack tracks."""
+    if not running.job.config.write_objects:
+        return {}
+    videos = list(videos_of(plan.inputs, running.job.output))
     if not videos:
         return {}
     from gwm.extras.recordings.tracks.job import track_videos
@@ -152,8 +159,14 @@ def track_objects(running: JobRun, inputs: JobInputs) -> dict[str, Any]:
     return track_videos(running, videos)
 
 
+def tidy(running: JobRun, plan: SegmentPlan) -> dict[str, Any]:
+    """Prunes the output if that is asked for, and restores its missing files."""
+    tidy_output(running, plan.inputs, file_writers(running.job))
+    return {}
+
+
 def render_videos(running: JobRun, plan: SegmentPlan) -> dict[str, Any]:
-    """Writes the missing overlay videos and cut-outs; returns their part of the summary."""
+    """Writes the missing overlay videos and cut-outs."""
     config = running.job.config
     written: dict[str, Any] = {"overlays": {}}
     if config.write_files:  # hours of video are drawn only if the user has set this option
@@ -163,16 +176,51 @@ def render_videos(running: JobRun, plan: SegmentPlan) -> dict[str, Any]:
     return written
 
 
-def check_recordings(running: JobRun, inputs: JobInputs) -> dict[str, Any]:
-    """Checks the masks of new videos against their motion; returns what the summary says of per-camera networks."""
+def sum_up(running: JobRun, _plan: SegmentPlan) -> dict[str, Any]:
+    """Sums up all shards of the output, which the steps after this one find in `running.entries`."""
+    job = running.job
+    totals = running.sum_up()
+    flagged = flagged_summary(job.output, running.entries, cast("Model", job.model).capabilities)
+    return totals | flagged | record_merging(running)
+
+
+def check_recordings(running: JobRun, plan: SegmentPlan) -> dict[str, Any]:
+    """Checks the masks of new videos against their motion, and says which videos have per-camera networks."""
     if not any(entry.is_video for entry in running.entries):
         return {}
     from gwm.extras.recordings.check import check_videos
     from gwm.extras.recordings.students.records import fast_path_summary, records_by_video
 
     records = records_by_video(running.job.output, running.entries)
-    check_videos(running, inputs, records)
+    check_videos(running, plan.inputs, records)
     return fast_path_summary(records, running.entries)
+
+
+def saved_validation(running: JobRun, _plan: SegmentPlan) -> dict[str, Any]:
+    """Returns the saved validation results of the output folder, falling back on the model's if those still apply."""
+    job = running.job
+    model_results = read_validation(str(job.config.model))
+    output_results = read_validation(job.output.url)
+    if "examples" in model_results:
+        return model_results | output_results
+    if output_results:
+        return output_results
+    if any(entry.is_video for entry in running.entries):
+        return model_results
+    # The results of a model that was trained on this output's videos do not apply once these are gone.
+    is_trained_here = job.config.model == own_model(job.config)
+    return {} if is_trained_here or "warning" not in model_results else {"warning": model_results["warning"]}
+
+
+LATER_STEPS: Sequence[Callable[[JobRun, SegmentPlan], dict[str, Any]]] = (
+    track_objects,
+    tidy,
+    render_videos,
+    sum_up,
+    check_recordings,
+    saved_validation,
+)
+"""What follows the masks job, in this order. Each step returns its part of the summary."""
 
 
 def report_sections(running: JobRun, inputs: JobInputs) -> list[Section]:
@@ -200,7 +248,7 @@ def obtain_model(run: Run, plan: SegmentPlan) -> tuple[Job[SegmentConfig], dict[
         trained = cast("Model", plan.job.model)
         warning = read_validation(trained.url).get("warning", "")
         return plan.job, run.store_model(trained, 0, is_new=False, warning=warning)
-    from gwm.extras.adapt.steps import learn  # with all that trains; a given model needs none of it
+    from gwm.adaptation.steps import learn  # with all that trains; a given model needs none of it
 
     learned, summary = learn(run, plan.learning, train_first_cameras(run, plan, plan.learning))
     if learned.logits:
@@ -213,6 +261,8 @@ def obtain_model(run: Run, plan: SegmentPlan) -> tuple[Job[SegmentConfig], dict[
 
 def train_first_cameras(run: Run, plan: SegmentPlan, learning: "LearningPlan") -> "list[Step] | None":
     """Trains per-camera networks on motion. Returns the steps of a fallback model, or None if a full one is needed."""
+    from gwm.extras.recordings.students.stored import CameraNetworks
+
     job = plan.job
     stored = CameraNetworks(job.output.url, job.values)
     videos = plan.inputs.new_videos(None, FIRST_INPUTS)
@@ -237,18 +287,3 @@ def check_coverage(running: JobRun, plan: SegmentPlan, summary: dict[str, Any]) 
         raise GwmError(f"There is no image or video in {config.images}{time_range}.")
     if not summary["dataset"]["num_photographs"]:
         plan.roi.say_doubts({entry.source for entry in running.entries})
-
-
-def validation_of(job: Job[SegmentConfig], entries: Sequence[ShardEntry]) -> dict[str, Any]:
-    """Returns the saved validation results of the output folder, falling back on the model's if those still apply."""
-    model_results = read_validation(str(job.config.model))
-    output_results = read_validation(job.output.url)
-    if "examples" in model_results:
-        return model_results | output_results
-    if output_results:
-        return output_results
-    if any(entry.is_video for entry in entries):
-        return model_results
-    # The results of a model that was trained on this output's videos do not apply once these are gone.
-    is_trained_here = job.config.model == own_model(job.config)
-    return {} if is_trained_here or "warning" not in model_results else {"warning": model_results["warning"]}

@@ -5,6 +5,9 @@ from dataclasses import dataclass, replace
 from functools import cache, cached_property
 from typing import TYPE_CHECKING
 
+from gwm.adaptation.examples.files import OF_OBJECTS, read_examples
+from gwm.adaptation.layout import ADAPTATION
+from gwm.adaptation.own_model import check_examples, check_learned, decided_by_learning, learning_plan
 from gwm.common.console import say
 from gwm.common.errors import GwmError
 from gwm.common.fingerprint import Scalar
@@ -13,9 +16,6 @@ from gwm.engine.job import Job
 from gwm.engine.resources import with_devices
 from gwm.engine.run import SharedOptions
 from gwm.engine.workload import Workload
-from gwm.extras.adapt.example_files import OF_OBJECTS, read_examples
-from gwm.extras.adapt.layout import ADAPTATION
-from gwm.extras.adapt.own_model import check_examples, check_learned, decided_by_learning, learning_plan
 from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.job_states import recorded_states
@@ -34,7 +34,7 @@ from gwm.tracking.registered_model import model_folder
 from gwm_model.config import MIN_CONFIDENCE
 
 if TYPE_CHECKING:
-    from gwm.extras.adapt.plan import LearningPlan
+    from gwm.adaptation.plan import LearningPlan
 
 DEFAULT_CHUNK_IMAGES = SegmentConfig(images="", output="").chunk_images
 MANY_IMAGES = 20_000
@@ -183,7 +183,7 @@ def with_chunk_size(config: SegmentConfig, inputs: JobInputs, model: Model | Non
     if config.chunk_images != DEFAULT_CHUNK_IMAGES:
         return config
     tiles = int(config.tiles or 1)
-    if model and model.capabilities.own_scale:
+    if model and model.capabilities.own_downscaler:
         side_px = model.downscaler(config.refine, tiles).side_px
         num_fitting = MAX_CHUNK_PIXELS // side_px**2
         if num_fitting < LARGE_CHUNK_IMAGES:

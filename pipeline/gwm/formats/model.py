@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, cast
 
 from gwm.common.console import say_once, without_secrets
 from gwm.common.errors import GwmError, as_gwm_error, parsing
@@ -20,6 +20,7 @@ from gwm.common.limits import MAX_MODEL_DESCRIPTION_BYTES
 from gwm.config import EvaluateConfig, SegmentConfig
 from gwm.formats import ownership
 from gwm.formats.masks import MaskRow
+from gwm.formats.model_kinds import kind_of, load_model
 from gwm.formats.model_limits import check_description_size, check_segmenter_size
 from gwm.inputs.kinds import Source, member_at
 from gwm.io import storage
@@ -35,7 +36,6 @@ from gwm_model.config import (
 from gwm_model.detector.objects import Category
 from gwm_model.images import InputSize, tile_zoom
 from gwm_model.models.interface import Capabilities
-from gwm_model.models.registry import CAMERA_KEY, kind_of, load_model
 from gwm_model.models.segmenter import CAPABILITIES as OF_SEGMENTER
 from gwm_model.stills import Downscaler
 
@@ -43,18 +43,25 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from gwm_model import ObjectFinder, Segmenter
-    from gwm_model.detector.compact.model import CompactDetector
-    from gwm_model.inference.compact_predictor import CompactPredictor
     from gwm_model.inference.predictor import Predictor
     from gwm_model.networks.backbone import Backbone
-
-    Network = Segmenter | CompactDetector
 
 TYPICAL, LABELLED = "typical.json", "examples.json"
 FALLBACK_MARK = "quick"
 """The marker file in the folder of a fallback model, which was only fitted to a few masks from static cameras."""
+FALLBACK_WARNING = (
+    "gwm: some inputs get their masks from a fallback model, which was trained in seconds on the static cameras. For "
+    "better masks, train a model on these inputs with gwm adapt, and give it as model= with a new output."
+)
 CACHED_LOGITS = "work/known.safetensors"
 """The file in a model's folder that caches its logits for the training images until `gwm segment` has used them."""
+
+
+class Saveable(Protocol):
+    """A trained network of any kind."""
+
+    def save_pretrained(self, folder: str, /) -> object:
+        """Writes the model's two files into a local folder."""
 
 
 class _Traits(NamedTuple):
@@ -93,9 +100,16 @@ class Model:
         return Model(url=path, sha256=sha256, scale=scale, _capabilities=capabilities, _opened=predictor)
 
     @staticmethod
-    def of(segmenter: "Network", url: str, sha256: str) -> "Model":
-        """Wraps a network that was just trained. With an empty `sha256` it is unsaved, and cannot go to workers."""
-        predictor, capabilities = _wrap(segmenter)
+    def of(segmenter: "Segmenter", url: str, sha256: str) -> "Model":
+        """Wraps a segmenter that was just trained. With an empty `sha256` it is unsaved, and cannot go to workers."""
+        from gwm_model import ObjectFinder
+
+        capabilities = replace(OF_SEGMENTER, rests_on=segmenter.rests_on)
+        return Model.of_predictor(ObjectFinder(segmenter=segmenter), capabilities, url, sha256)
+
+    @staticmethod
+    def of_predictor(predictor: "Predictor", capabilities: Capabilities, url: str, sha256: str) -> "Model":
+        """Wraps a model of any kind that is in memory."""
         return Model(url=url, sha256=sha256, _capabilities=capabilities, _opened=predictor)
 
     @property
@@ -146,8 +160,8 @@ class Model:
 
     def downscaler(self, refine: RefineConfig, tiles: int) -> Downscaler:
         """Returns what resizes still images for this model, without loading its network."""
-        if own_scale := self.capabilities.own_scale:
-            return self.capabilities.own_resizer(own_scale.zoomed(self.scale * tile_zoom(tiles)).side_px)
+        if own_downscaler := self.capabilities.own_downscaler:
+            return own_downscaler(self.scale * tile_zoom(tiles))
         return Downscaler.of(self.inputs, refine, tiles)
 
     def segmenter(self, device: str = "cpu") -> "Segmenter":
@@ -158,10 +172,6 @@ class Model:
                 "its teacher instead, or run gwm distill again with examples= and without this model."
             )
         return cast("ObjectFinder", self.predictor).segmenter.to(device)
-
-    def compact_detector(self) -> "CompactDetector":
-        """Returns the detector of a model that `gwm distill` has trained, for that command's next steps."""
-        return cast("CompactPredictor", self.predictor).detector
 
     def _known(self) -> _Traits:
         if self._traits is None:
@@ -175,19 +185,6 @@ class Model:
         """Pickles what is known about the network, and not the network itself."""
         known: dict[str, Any] = {"_traits": self._known(), "_capabilities": self.capabilities}
         return partial(Model, url=self.url, sha256=self.sha256, scale=self.scale, **known), ()
-
-
-def _wrap(network: "Network") -> "tuple[Predictor, Capabilities]":
-    """Returns the predictor and the capabilities of a network that gwm has trained in this process."""
-    from gwm_model import ObjectFinder, Segmenter
-
-    if isinstance(network, Segmenter):
-        return ObjectFinder(segmenter=network), replace(OF_SEGMENTER, rests_on=network.rests_on)
-    from gwm_model.inference.compact_predictor import CompactPredictor
-
-    description = network.description()
-    predictor = CompactPredictor(detector=network, network=network.network)
-    return predictor, kind_of(description).capabilities(description)
 
 
 def _load(url: str) -> "tuple[Predictor, Capabilities, str]":
@@ -331,7 +328,7 @@ def read_cached_logits(url: str) -> "dict[str, Tensor]":
     return {} if (content := storage.read_if_present(path)) is None else load(content)
 
 
-def write_segmenter(segmenter: "Network", url: str) -> str:
+def write_segmenter(segmenter: Saveable, url: str) -> str:
     """Saves a model's two files and returns their SHA-256. segmenter.json is written last, to mark completion."""
     with tempfile.TemporaryDirectory(prefix="gwm-") as folder:
         segmenter.save_pretrained(folder)
@@ -349,7 +346,7 @@ def open_predictor(config: SegmentConfig | EvaluateConfig, model: Model, device:
     check_precision(config.precision, model, device)
     input_scales = config.input_scales
     tiles = int(config.tiles or model.default_tiles)
-    if model.capabilities.own_scale:
+    if model.capabilities.own_downscaler:
         input_scales = (max(input_scales) * tile_zoom(tiles),)
         tiles = 1
     uses_merger = _uses_merger(config.merge, lambda: model.needs_anchors)
@@ -363,14 +360,6 @@ def open_predictor(config: SegmentConfig | EvaluateConfig, model: Model, device:
         tiles=tiles,
         min_confidence=getattr(config, "min_confidence", 0.0),  # AP is scored on all objects
     )
-
-
-def open_camera_network(url: str) -> "Predictor":
-    """Loads a per-camera network from the file of its weights onto the CPU. Raises GwmError if that is damaged."""
-    with tempfile.TemporaryDirectory(prefix="gwm-") as folder:
-        storage.download(url, Path(folder, WEIGHTS_FILE))
-        with parsing(url, "run gwm verify --repair, and then the command again"):
-            return kind_of({CAMERA_KEY: {}}).load(Path(folder))
 
 
 def check_precision(precision: InferencePrecision, model: Model, device: str) -> None:

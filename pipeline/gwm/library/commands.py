@@ -121,8 +121,8 @@ def tracks(output: str | Path, **values: Any) -> pa.Table:
 
 
 def _table(name: str, masks: str | Path, values: dict[str, Any]) -> pa.Table:
-    from gwm.extras.export.export import with_changes  # it loads the codecs
-    from gwm.extras.export.times import arrow_table
+    from gwm.commands.export import with_changes  # it loads the codecs
+    from gwm.extras.recordings.export.times import arrow_table
 
     options = _options_of(values | {"format": name, "masks": masks, "output": f"{name}.parquet"})
     config = load_config(ExportConfig, None, [], options)

@@ -10,15 +10,16 @@ from gwm.common.console import say, without_secrets
 from gwm.common.errors import GwmError, UnitError
 from gwm.common.load_config import load_config, python_options
 from gwm.config import DecodeLimits, ExportConfig
-from gwm.extras.export.changes import CAUSES, Change, InputChanges, find_changes
 from gwm.extras.export.shards import by_source, misnumbered_shards
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import unit_of
-from gwm.formats.masks import FRAMES_AT_ONCE, Inputs, MaskRow
+from gwm.formats.masks import MaskRow
+from gwm.formats.originals import FRAMES_AT_ONCE, Inputs
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
 from gwm.media.frames import closing_video
 from gwm.media.images import read_image
+from gwm.resume.input_changes import CAUSES, Change, InputChanges, find_changes
 from gwm.resume.moves import with_inputs_nearby
 from gwm_model.images import Image
 

@@ -61,7 +61,7 @@ def with_chosen_tiles(
         return replace(config, tiles=1)
     elif config.tiles is None:
         return replace(config, tiles=_default_tiles(model))
-    elif model.capabilities.own_scale:
+    elif model.capabilities.own_downscaler:
         choice = TileChoice(1, f"{model.capabilities.name} has learned the size of its objects")
     elif model.finds_instances:
         choice = _best_on_sample(with_original_decoding(config, inputs, None), model)

@@ -3,14 +3,13 @@
 ImageChunk | VideoChunk  ->  LoadedChunk  ->  PredictedChunk  ->  MaskedChunk
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeVar
 
 import numpy as np
 import numpy.typing as npt
 
-from gwm.formats.camera_networks import CameraNetwork
 from gwm.formats.masks import MaskRow
 from gwm.formats.video_flow import VideoFlow
 from gwm.inputs.kinds import Source
@@ -22,11 +21,12 @@ from gwm.media.images import Mask
 from gwm.media.video import Frames
 from gwm.resume.units import Unit, WithData
 from gwm.roi import RegionsOfInterest
-from gwm_model.images import Downscaled, Image
+from gwm_model.images import Downscaled, Image, InputSize
 
 if TYPE_CHECKING:  # it imports torch
     from gwm.masks.sparse_maps import SparseMap
     from gwm_model.detector.interface import DetectorOutput, RawObjects
+    from gwm_model.inference.predictor import Predictor
 
 T = TypeVar("T")
 
@@ -49,7 +49,7 @@ class ImageChunk(_BaseChunk):
 
     is_video: ClassVar[bool] = False
     as_stills: ClassVar[bool] = True
-    camera_network: ClassVar[None] = None
+    stand_in: ClassVar[None] = None
     ahead: Sequence[str] = ()
     """URLs of the following chunks' images, to be prefetched; only set in the first of several consecutive chunks."""
 
@@ -80,8 +80,8 @@ class VideoChunk(_BaseChunk):
     """Whether the worker that decodes this chunk also decodes the next one."""
     as_stills: bool = False
     """Whether each frame is segmented as a still image, so that the instance head finds its objects."""
-    camera_network: CameraNetwork | None = None
-    """The per-camera network that segments the frames in place of the job's model, if they have one."""
+    stand_in: "StandIn | None" = None
+    """The network that segments the frames in place of the job's model, if they have one."""
 
 
 Chunk = ImageChunk | VideoChunk
@@ -188,8 +188,32 @@ class MaskedChunk(ChunkWithData):
     """With `write_embeddings`, the vectors of each of the `masks`."""
 
 
-DrawOverlay = Callable[[VideoChunk, LoadedImages, Sequence[MaskRow]], dict[str, bytes]]
-"""Draws a chunk's masks over its frames, which have their `small_size`; returns the files to write, by URL."""
+class StandIn(Protocol):
+    """A small network that segments some frames of a video in place of the job's model. Equal ones are loaded once."""
+
+    @property
+    def keeps_frames(self) -> bool:
+        """Whether `masks_of` needs the frames that the network has seen."""
+
+    def input_px(self, model_inputs: InputSize, video_px: tuple[int, int]) -> tuple[int, int]:
+        """Returns the size at which it sees the frames of a video, given the input size of the job's model."""
+
+    def load(self) -> "Predictor":
+        """Loads it onto the CPU. Raises GwmError if it is damaged."""
+
+    def masks_of(self, predicted: PredictedChunk, roi: RegionsOfInterest) -> MaskedChunk | None:
+        """Turns its outputs into masks; None leaves that to the job's postprocessing."""
+
+
+class StandIns(Protocol):
+    """The stand-ins that a command gives to a masks job."""
+
+    @property
+    def may_replace_model(self) -> bool:
+        """Whether they may well segment all inputs, so that a worker loads the job's model only once it needs it."""
+
+    def of_frames(self, name: str, keys: bytes, video_id: str, num_frames: int) -> Sequence[StandIn | None]:
+        """Returns the stand-in of each selected frame of a video, or None for a frame that needs the job's model."""
 
 
 def watched_regions(chunk: Chunk, loaded: LoadedImages, roi: RegionsOfInterest) -> list[Mask | None]:

@@ -9,6 +9,7 @@ from gwm.common.console import counted, say
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import ShardEntry
 from gwm.io import storage
+from gwm_model.models.interface import Capabilities
 
 FILE_NAME = re.compile(r"(?P<unit>[\w-]+)\.(?P<count>\d+)\.json$")
 """A shard's file has the number of its flagged images in its name, so that a listing suffices to count them."""
@@ -37,11 +38,11 @@ UNFAMILIAR = Flag(
     "unfamiliar-images",
     "unfamiliar_images",
     "warning: this detector was trained on nothing like {images}, which {folder} names, so it may miss or invent "
-    "objects there: run gwm distill on inputs that include such images, or use the teacher for them.",
+    "objects there: {advice}.",
 )
 
 
-def flagged_summary(output: Dataset, entries: Sequence[ShardEntry]) -> dict[str, Any]:
+def flagged_summary(output: Dataset, entries: Sequence[ShardEntry], model: Capabilities) -> dict[str, Any]:
     """Warns of the flagged images in these shards; returns their numbers for the summary."""
     summary = {}
     for flag in (AT_OBJECT_LIMIT, UNFAMILIAR):
@@ -51,7 +52,9 @@ def flagged_summary(output: Dataset, entries: Sequence[ShardEntry]) -> dict[str,
             continue
         total = sum(counts.get(entry.unit, 0) for entry in entries)
         if total:
-            warning = flag.warning.format(images=counted(total, "image"), folder=folder)
+            warning = flag.warning.format(
+                images=counted(total, "image"), folder=folder, advice=model.advice_if_unfamiliar
+            )
             say(f"gwm: {warning}")
             summary[flag.summary_key] = total
     return summary

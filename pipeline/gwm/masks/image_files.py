@@ -8,8 +8,9 @@ from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.stage import Stage
 from gwm.formats.manifest import name_hash
-from gwm.formats.masks import Inputs, MaskRow, mask_rows
+from gwm.formats.masks import MaskRow, mask_rows
 from gwm.formats.names import file_url, namesakes, write_png
+from gwm.formats.originals import Inputs
 from gwm.formats.plain_names import PlainNames, plain_names
 from gwm.formats.rle import decode_mask
 from gwm.io import storage

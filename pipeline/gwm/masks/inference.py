@@ -14,21 +14,19 @@ from gwm.common.torch_setup import set_up_torch
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.resources import torch_device
-from gwm.formats.camera_networks import CameraNetwork, CameraNetworks
 from gwm.formats.masks import MaskRow, frame_path, instance_columns, mask_columns
-from gwm.formats.model import Model, is_fallback, open_camera_network, open_predictor, read_cached_logits
+from gwm.formats.model import FALLBACK_WARNING, Model, is_fallback, open_predictor, read_cached_logits
 from gwm.formats.objects import without_ids
 from gwm.formats.rle import encode_labels, encode_mask
 from gwm.io import storage
-from gwm.masks.camera_masks import camera_rows
 from gwm.masks.chunks import (
     Chunk,
-    DrawOverlay,
     LoadedChunk,
     LoadedImages,
     MaskedChunk,
     PredictedChunk,
     Regions,
+    StandIn,
     VideoChunk,
     rows_of,
     watched_regions,
@@ -56,10 +54,6 @@ TILES_AT_ONCE = 512
 """Images with about so many tiles in all are decoded together, and share batches."""
 OPACITIES = 16
 """Number of alpha levels in `alpha_png`; few levels keep soft edges small when compressed."""
-FALLBACK_MODEL_WARNING = (
-    "gwm: some inputs get their masks from a fallback model, which was trained in seconds on the static cameras. For "
-    "better masks, train a model on these inputs with gwm adapt, and give it as model= with a new output."
-)
 
 
 def predictor_of(job: Job[SegmentConfig], device: str, num_threads: int) -> Predictor:
@@ -84,21 +78,22 @@ def video_predictor_of(job: Job[SegmentConfig], device: str, num_threads: int) -
 
 
 class ChunkPredictor:
-    """Runs inference on chunks of images on a worker's device, with the job's model or a chunk's per-camera network."""
+    """Runs inference on chunks of images on a worker's device, with the job's model or a chunk's stand-in."""
 
-    def __init__(self, job: Job[SegmentConfig], device: str, num_threads: int, *, keeps_frames: bool) -> None:
-        """With `keeps_frames`, the frames that have the size of the small overlay go on to postprocessing."""
+    def __init__(
+        self, job: Job[SegmentConfig], device: str, num_threads: int, *, loads_model_late: bool
+    ) -> None:
+        """With `loads_model_late`, the job's model is loaded only for the first chunk without a stand-in."""
         set_up_torch(num_threads, device)
         self._job = job
         self._config = job.config
         self._device = device
         self._num_threads = num_threads
-        self._keeps_frames = keeps_frames
         self._roi = RegionsOfInterest.of(job.output)
         self._model: Predictor | None = None
-        self._camera: tuple[CameraNetwork, Predictor] | None = None
-        """The per-camera network that was used last."""
-        self._notes = [FALLBACK_MODEL_WARNING] if is_fallback(str(job.config.model)) else []
+        self._stand_in: tuple[StandIn, Predictor] | None = None
+        """The stand-in that was used last."""
+        self._notes = [FALLBACK_WARNING] if is_fallback(str(job.config.model)) else []
         """The messages for a chunk that the job's model segments."""
         self._describes_objects = (
             job.config.write_objects and cast("Model", job.model).capabilities.describes_objects
@@ -110,22 +105,21 @@ class ChunkPredictor:
         """The video and the first frame's position of the latest window: chunks that were decoded together."""
         self._decision_by_shot: dict[int, VideoDecision] = {}
         """Caches the foreground decision of each shot in the latest video window, for the window's other chunks."""
-        may_need_no_model = CameraNetworks(job.output.url, job.values).are_direct
-        if not may_need_no_model:
+        if not loads_model_late:
             self._predictor_for(None)
 
     def __call__(self, unit: LoadedChunk) -> PredictedChunk:
         """Runs inference on a chunk of decoded images; returns the outputs, and any pixels that are still needed."""
         chunk = unit.chunk
         loaded = unit.loaded
-        predictor = self._predictor_for(chunk.camera_network)
+        predictor = self._predictor_for(chunk.stand_in)
         num_tiles = predictor.tiles**2 if chunk.as_stills else 1
         further_passes = num_tiles - 1  # PASSES_PER_IMAGE is that of an image with one tile
         num_images = len(loaded.errors)  # a readable image has an empty entry
         self._expected_passes = (PASSES_PER_IMAGE + further_passes) * num_images
         self._num_passes = 0
         regions = as_regions(self._predict(predictor, chunk, loaded), with_masks=self._config.write_segments)
-        if chunk.camera_network:
+        if chunk.stand_in:
             Progress.within_unit(1.0, chunk.unit)
         else:
             chunk.notes = [*chunk.notes, *self._notes]
@@ -133,7 +127,7 @@ class ChunkPredictor:
         kept = LoadedImages(
             sizes_px=loaded.sizes_px, errors=loaded.errors, pictures=pictures, for_alpha=loaded.for_alpha
         )
-        if self._keeps_frames and _has_direct_network(chunk):
+        if chunk.stand_in and chunk.stand_in.keeps_frames:
             kept.images = loaded.images
         # Soft edges resize the probability, and so need all of its values.
         if self._config.refines_apart and regions.is_refined and not self._config.write_alpha:
@@ -141,16 +135,16 @@ class ChunkPredictor:
             regions = replace(regions, object_probability=(), sparse_probability=sparse)
         return PredictedChunk(chunk, kept, regions)
 
-    def _predictor_for(self, camera: CameraNetwork | None) -> Predictor:
-        """Returns a per-camera network, or for None the job's model. It loads one that is not in memory."""
-        if camera is None:
+    def _predictor_for(self, stand_in: StandIn | None) -> Predictor:
+        """Returns a stand-in's predictor, or for None the job's model. It loads one that is not in memory."""
+        if stand_in is None:
             if self._model is None:
                 model = predictor_of(self._job, self._device, self._num_threads)
                 self._model = replace(model, progress=self._show_progress)
             return self._model
-        if self._camera is None or self._camera[0] != camera:
-            self._camera = camera, open_camera_network(camera.url).to(self._device)
-        return self._camera[1]
+        if self._stand_in is None or self._stand_in[0] != stand_in:
+            self._stand_in = stand_in, stand_in.load().to(self._device)
+        return self._stand_in[1]
 
     def _needs_pictures(self, chunk: Chunk, loaded: LoadedImages, regions: Regions) -> bool:
         """Returns whether postprocessing will read the downscaled images."""
@@ -210,11 +204,6 @@ class ChunkPredictor:
             start = stop
 
 
-def _has_direct_network(chunk: Chunk) -> bool:
-    """Returns whether a chunk has a per-camera network that was trained on pseudo-labels."""
-    return chunk.camera_network is not None and not chunk.camera_network.is_distilled
-
-
 def predict_stills(
     predictor: Predictor, images: Sequence[Downscaled], watched: Sequence[Mask | None], features: Features
 ) -> list[ModelOutput]:
@@ -266,17 +255,13 @@ def _network_outputs(predicted: PredictedChunk, config: SegmentConfig) -> list[N
 
 
 def postprocess_chunk(
-    predicted: PredictedChunk,
-    config: SegmentConfig,
-    roi: RegionsOfInterest,
-    draw_overlay: DrawOverlay | None = None,
+    predicted: PredictedChunk, config: SegmentConfig, roi: RegionsOfInterest
 ) -> MaskedChunk:
-    """Turns a chunk's outputs into masks, and draws these over the chunk's frames if they were kept for that."""
+    """Turns a chunk's outputs into masks, unless its stand-in does that itself."""
     chunk = predicted.chunk
     loaded = predicted.loaded
-    if isinstance(chunk, VideoChunk) and _has_direct_network(chunk):
-        rows = camera_rows(predicted, roi)
-        return MaskedChunk(chunk, rows, draw_overlay(chunk, loaded, rows) if draw_overlay else {})
+    if chunk.stand_in and (masked := chunk.stand_in.masks_of(predicted, roi)):
+        return masked
     detections = predicted.regions.detections
     outputs: Sequence[ModelOutput] = detections or _network_outputs(predicted, config)
     sizes_px = loaded.readable(loaded.sizes_px)

@@ -1,12 +1,12 @@
 """The masks job segments images and videos with a model, and writes mask shards and per-image files such as PNGs."""
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
 from typing import Any, cast
 
-from gwm.common.console import Progress, say_once
+from gwm.common.console import Progress
 from gwm.common.fingerprint import WORK_SIZES, Scalar
 from gwm.config import SegmentConfig
 from gwm.engine.executor import Executor
@@ -21,7 +21,7 @@ from gwm.formats.provenance import flow_rests_on, predictions_rest_on
 from gwm.formats.record import DatasetRecord, read_record
 from gwm.inputs.file_kinds import READ_AT_ONCE
 from gwm.io import storage
-from gwm.masks.chunks import DrawOverlay
+from gwm.masks.chunks import StandIns
 from gwm.masks.image_files import FileWriter, WriteLostFiles
 from gwm.masks.load_chunk import LoadChunk
 from gwm.masks.plan_chunks import PlanChunks
@@ -31,13 +31,6 @@ from gwm.resume.lost_files import lost_files
 from gwm.resume.to_do import JobInputs
 from gwm_model import provenance
 from gwm_model.config import RefineConfig
-
-SLOW_JOB_S = 300.0
-"""The time of all workers' networks after which a job counts as slow."""
-TRY_DISTILL = (
-    "gwm: for many images of the same scenes, gwm distill turns this model into a detector that is several times as "
-    "fast; gwm distill --help has examples."
-)
 
 
 def masks_job(
@@ -58,8 +51,8 @@ def masks_job(
         config = replace(config, examples=storage.absolute(config.examples))
     existing = read_record(config.output)
     config = replace(config, tiles=config.tiles or 1)
-    trains_per_camera = "direct" in contents
-    head_values = _head_values(config, images, None if trains_per_camera else model, existing)
+    begins_with_stand_ins = "direct" in contents  # these see the frames, whatever head the model gets
+    head_values = _head_values(config, images, None if begins_with_stand_ins else model, existing)
     contents = {**contents, **head_values}
     if "frames_as_stills" in contents and config.fast_path is None:
         config = replace(config, fast_path=False)
@@ -120,7 +113,7 @@ def begins_with_video(images: JobInputs) -> bool:
 
 
 def with_fast_path(config: SegmentConfig, existing: DatasetRecord | None) -> SegmentConfig:
-    """Sets `fast_path` (small per-camera networks for static cameras) if it is unset; reruns keep the first choice."""
+    """Sets `fast_path` (whether videos may get stand-ins) if it is unset; reruns keep the first choice."""
     if config.fast_path is not None:
         return config
     is_fast = existing.number("fast_path") if existing else not config.cutouts
@@ -151,14 +144,15 @@ def own_model(config: SegmentConfig) -> str:
 
 
 def stages_of(
-    job: Job[SegmentConfig], writers: Sequence[FileWriter] = (), draw_overlay: DrawOverlay | None = None
+    job: Job[SegmentConfig], writers: Sequence[FileWriter] = (), stand_ins: StandIns | None = None
 ) -> list[Stage[Any, Any]]:
     """Returns the pipeline stages that plan, decode and segment images and videos, and write their masks."""
-    refine = [RefineMasks(job, draw_overlay)] if job.config.refines_apart else []
+    refine = [RefineMasks(job)] if job.config.refines_apart else []
+    network = SegmentImages(job, loads_model_late=stand_ins is not None and stand_ins.may_replace_model)
     return [
-        PlanChunks(job),  # images or a video -> chunks; reads packets
+        PlanChunks(job, stand_ins),  # images or a video -> chunks, each with its predictor; reads packets
         LoadChunk(job),  # bound by the codec
-        SegmentImages(job, draw_overlay),  # bound by the network, which every worker of its pool holds
+        network,  # bound by the network, which every worker of its pool holds
         *refine,  # postprocessing: bound by CPUs, and spread over all of them
         WriteMaskShard(job, writers),  # bound by storage
     ]
@@ -168,25 +162,13 @@ def write_masks(
     running: JobRun,
     images: JobInputs,
     writers: Sequence[FileWriter] = (),
-    draw_overlay: DrawOverlay | None = None,
+    stand_ins: StandIns | None = None,
+    after_unit: Callable[[JobRun], None] | None = None,
 ) -> None:
-    """Segments the inputs that have no masks yet, with the job's model and the output's per-camera networks."""
-    for _ in running.units(lambda: stages_of(for_workers(running.job), writers, draw_overlay), images):
-        if _may_gain_from_distilling(running):
-            say_once(TRY_DISTILL)
-
-
-def _may_gain_from_distilling(running: JobRun) -> bool:
-    """Returns whether an instance head has worked on a user's job for so long that a compact detector may pay."""
-    job: Job[SegmentConfig] = running.job
-    if not running.is_main or running.totals.seconds[SegmentImages.name()] < SLOW_JOB_S:
-        return False
-    return (
-        job.config.write_objects
-        and job.model is not None
-        and job.model.finds_instances
-        and job.model.capabilities.has_features
-    )
+    """Segments the inputs that have no masks yet, with the job's model or its stand-ins."""
+    for _ in running.units(lambda: stages_of(for_workers(running.job), writers, stand_ins), images):
+        if after_unit:
+            after_unit(running)
 
 
 def tidy_output(running: JobRun, images: JobInputs, writers: Sequence[FileWriter]) -> None:

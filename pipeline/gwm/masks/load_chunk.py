@@ -18,7 +18,6 @@ from gwm.config import DecodeLimits, SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.planning import clip_spans
 from gwm.engine.stage import Stage
-from gwm.formats.camera_networks import distilled_input_px
 from gwm.formats.manifest import input_versions
 from gwm.formats.video_flow import read_video_flow
 from gwm.inputs.checksums import UNKNOWN, checksum, checksum_of_bytes
@@ -29,7 +28,6 @@ from gwm.inputs.web import Downloads, Fetched
 from gwm.masks.chunks import Chunk, ImageChunk, LoadedChunk, LoadedImages, VideoChunk
 from gwm.media.frames import FrameList, channels_last
 from gwm.media.images import downscale_fetched, read_downscaled_and_resized
-from gwm.media.sizes import small_size
 from gwm.media.video import Frames, MissingFramesError, close_video
 from gwm_model.flow.shots import find_shots
 from gwm_model.images import Downscaled, Image, InputSize, as_pixels, downscaled_size, encode_image
@@ -43,8 +41,8 @@ OBJECTS_AHEAD = 8
 PIXELS_AT_ONCE = 2**23
 """Frames that are read as still images are decoded at their full size, in groups of so many pixels. For each larger
 group, the decoding process would map new memory, which takes nearly as long as decoding it."""
-CAMERA_DECODING_SHARE = 1 / 3
-"""Beside so small a model as a per-camera network, decoding is a third of a chunk's work, and progress shows it."""
+STAND_IN_DECODING_SHARE = 1 / 3
+"""Beside so small a network as a stand-in, decoding is a third of a chunk's work, and progress shows it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -138,22 +136,20 @@ class ChunkLoader:
         if self._config.flow is not None:
             frame_numbers = loaded.readable(chunk.frame_index)
             loaded.flow = read_video_flow(self._config.flow, chunk.names[0], frame_numbers)
-        if chunk.camera_network:
-            Progress.within_unit(CAMERA_DECODING_SHARE, chunk.unit)
+        if chunk.stand_in:
+            Progress.within_unit(STAND_IN_DECODING_SHARE, chunk.unit)
         return loaded
 
     def _frame_spec(self, chunk: VideoChunk) -> FrameSpec:
         """Returns how the model that segments a chunk needs its frames."""
         size_px = chunk.height_px, chunk.width_px
-        if chunk.camera_network is None:
-            return FrameSpec(
-                input_px=self._model.inputs.for_image(*size_px),
-                needs_anchors=self._model.needs_anchors,
-                needs_pictures=self._config.loads_pictures,
-            )
-        if chunk.camera_network.is_distilled:
-            return FrameSpec(input_px=distilled_input_px(self._model.inputs, size_px))
-        return FrameSpec(input_px=small_size(*size_px))
+        if chunk.stand_in:
+            return FrameSpec(input_px=chunk.stand_in.input_px(self._model.inputs, size_px))
+        return FrameSpec(
+            input_px=self._model.inputs.for_image(*size_px),
+            needs_anchors=self._model.needs_anchors,
+            needs_pictures=self._config.loads_pictures,
+        )
 
     def _close_video(self, chunk: VideoChunk) -> None:
         """Frees the cached window, and the decoder of the chunk's video."""

@@ -27,7 +27,6 @@ from gwm.engine.planning import (
     whole_unit,
 )
 from gwm.engine.stage import Stage
-from gwm.formats.camera_networks import CameraNetworks
 from gwm.formats.dataset import unit_id
 from gwm.formats.manifest import ShardEntry, input_key, input_versions, write_part
 from gwm.formats.names import cutout_url, delete_image_files, delete_video, overlay_url
@@ -38,7 +37,7 @@ from gwm.inputs.layouts import frames_by_video
 from gwm.inputs.metadata_files import described_members
 from gwm.inputs.positions import joined_as_begun
 from gwm.inputs.repeats import is_repeat
-from gwm.masks.chunks import Chunk, ImageChunk, VideoChunk
+from gwm.masks.chunks import Chunk, ImageChunk, StandIns, VideoChunk
 from gwm.media.ffmpeg.index import VideoIndex
 from gwm.media.frames import FrameList, all_frames
 from gwm.media.runs import MOST_UNITS, RUN_FRAMES, WINDOW_CHUNKS, keyframes_before
@@ -68,12 +67,12 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
 
     resources = WAITS_FOR_STORAGE
 
-    def __init__(self, job: Job[SegmentConfig]) -> None:
+    def __init__(self, job: Job[SegmentConfig], stand_ins: StandIns | None = None) -> None:
         self._job = job
         self._config = job.config
         self._output = job.output
         self._fingerprint = job.unit_fingerprint
-        self._cameras = CameraNetworks(job.output.url, job.values)
+        self._stand_ins = stand_ins
         self._roi = RegionsOfInterest.of(job.output)
 
     def work(self, unit: Input) -> Iterator[UnitGroup[Chunk]]:
@@ -92,8 +91,8 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
         for chunks in _chunks_by_video(plans):
             if any(chunk.unit not in unit.settled for chunk in chunks):
                 self._delete_overlays(chunks[0].inputs[0])
-                if self._config.fast_path:
-                    self._assign_camera_networks(chunks, whole.keys)
+                if self._stand_ins:
+                    _choose_predictors(chunks, whole.keys, self._stand_ins)
         yield from in_runs(self.name(), whole, plans, unit.settled)
 
     def _update_kept_columns(
@@ -254,19 +253,20 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
         end = Unit(unit=unit_id(video, "end"), source=source.name)
         return chunks, missing_end(self.name(), end, index), keyframes_before(index)
 
-    def _assign_camera_networks(self, chunks: Sequence[VideoChunk], keys: bytes) -> None:
-        """Gives a per-camera network to each of a video's chunks in which all frames have one."""
-        num_frames = sum(len(chunk.frame_index) for chunk in chunks)
-        networks = self._cameras.of_frames(chunks[0].source, keys, chunks[0].video, num_frames)
-        for chunk in chunks:
-            of_chunk = networks[chunk.start : chunk.start + len(chunk.frame_index)]
-            if all(of_chunk):
-                chunk.camera_network = of_chunk[0]
-
     def _delete_overlays(self, source: Source) -> None:
         """Deletes a video's overlay and cut-out before more of its masks are computed, so that they are redrawn."""
         for url in (overlay_url(source, self._output), cutout_url(source, self._output)):
             delete_video(self._output.url, url)
+
+
+def _choose_predictors(chunks: Sequence[VideoChunk], keys: bytes, stand_ins: StandIns) -> None:
+    """Gives a stand-in to each of a video's chunks in which all frames have one. The others keep the job's model."""
+    num_frames = sum(len(chunk.frame_index) for chunk in chunks)
+    of_frames = stand_ins.of_frames(chunks[0].source, keys, chunks[0].video, num_frames)
+    for chunk in chunks:
+        of_chunk = of_frames[chunk.start : chunk.start + len(chunk.frame_index)]
+        if all(of_chunk):
+            chunk.stand_in = of_chunk[0]
 
 
 def _chunks_in(plans: Sequence[Plan[Chunk]]) -> Iterator[Chunk]:

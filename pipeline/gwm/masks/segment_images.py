@@ -13,7 +13,7 @@ from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.stage import Stage
 from gwm.formats.model import check_refinement
-from gwm.masks.chunks import DrawOverlay, LoadedChunk, MaskedChunk, PredictedChunk
+from gwm.masks.chunks import LoadedChunk, MaskedChunk, PredictedChunk
 from gwm.roi import RegionsOfInterest
 
 
@@ -22,16 +22,16 @@ class SegmentImages(Stage[LoadedChunk, PredictedChunk | MaskedChunk]):
 
     has_network = True
 
-    def __init__(self, job: Job[SegmentConfig], draw_overlay: DrawOverlay | None = None) -> None:
+    def __init__(self, job: Job[SegmentConfig], *, loads_model_late: bool = False) -> None:
         self._job = job
-        self._draw_overlay = draw_overlay
+        self._loads_model_late = loads_model_late
 
     def load(self, device: str, num_threads: int) -> None:
         """Sets up torch, and loads the job's model if most of the work will need it."""
         from gwm.masks.inference import ChunkPredictor
 
         self._predict = ChunkPredictor(
-            self._job, device, num_threads, keeps_frames=self._draw_overlay is not None
+            self._job, device, num_threads, loads_model_late=self._loads_model_late
         )
         self._roi = RegionsOfInterest.of(self._job.output)
 
@@ -45,7 +45,7 @@ class SegmentImages(Stage[LoadedChunk, PredictedChunk | MaskedChunk]):
             if config.refines_apart:
                 yield predicted
             else:
-                yield postprocess_chunk(predicted, config, self._roi, self._draw_overlay)
+                yield postprocess_chunk(predicted, config, self._roi)
         except FloatingPointError as error:
             raise UnitError(str(error)) from error
 
@@ -55,9 +55,8 @@ class RefineMasks(Stage[PredictedChunk, MaskedChunk]):
 
     resources = SHARES_A_CPU
 
-    def __init__(self, job: Job[SegmentConfig], draw_overlay: DrawOverlay | None = None) -> None:
+    def __init__(self, job: Job[SegmentConfig]) -> None:
         self._job = job
-        self._draw_overlay = draw_overlay
         self._roi = RegionsOfInterest.of(job.output)
 
     def work(self, unit: PredictedChunk) -> Iterator[MaskedChunk]:
@@ -66,4 +65,4 @@ class RefineMasks(Stage[PredictedChunk, MaskedChunk]):
 
         check_refinement(self._job.config.refine)
         keep_memory()
-        yield postprocess_chunk(unit, self._job.config, self._roi, self._draw_overlay)
+        yield postprocess_chunk(unit, self._job.config, self._roi)

@@ -1,4 +1,4 @@
-"""Finds the videos that a masks job has left to segment, before it starts, so that they can get per-camera networks."""
+"""Finds the videos that a masks job has left to segment, before it starts, so that they can get stand-ins."""
 
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
@@ -57,7 +57,7 @@ def unfinished_videos(running: JobRun, inputs: JobInputs) -> list[InputVideo]:
 def _unfinished(job: Job[SegmentConfig], inputs: JobInputs) -> list[Input]:
     """Returns the work that the job's videos and archives need, after deleting the results of replaced ones.
 
-    Otherwise, the per-camera network of a replaced file would pass for that of the new one, and be deleted later.
+    Otherwise, the stand-in of a replaced file would pass for that of the new one, and be deleted later.
     """
     sources = list(_videos_and_archives(inputs))
     if not sources:

@@ -14,9 +14,10 @@ from gwm.engine.job import Job
 from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import ShardEntry, content_digest
-from gwm.formats.masks import Inputs, MaskRow
+from gwm.formats.masks import MaskRow
 from gwm.formats.model import read_labelled
 from gwm.formats.names import file_url
+from gwm.formats.originals import Inputs
 from gwm.formats.plain_names import plain_names
 from gwm.formats.validation import what_to_expect
 from gwm.inputs.kinds import Source

@@ -8,8 +8,9 @@ import numpy as np
 
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import READERS, ShardEntry
-from gwm.formats.masks import Inputs, MaskRow, mask_rows
+from gwm.formats.masks import MaskRow, mask_rows
 from gwm.formats.model import read_typical
+from gwm.formats.originals import Inputs
 from gwm.io import storage
 from gwm.io.listing import in_order
 from gwm.media.legend import Colour

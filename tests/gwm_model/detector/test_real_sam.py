@@ -11,13 +11,13 @@ import numpy as np
 import pytest
 import torch
 
+from gwm.extras.distill.detector.separation import separation_in
 from gwm_model import load_object_finder, save_segmenter
 from gwm_model.config import MIN_CONFIDENCE, RefineConfig
 from gwm_model.detector import examples
 from gwm_model.detector.examples import fit_to_boxes
 from gwm_model.detector.labels.boxes import BoxExample
 from gwm_model.detector.labels.sam import Crop, CropLabeller, agreement
-from gwm_model.detector.labels.separation import separation_in
 from gwm_model.detector.objects import Instance
 from gwm_model.inference.object_finder import default_finder
 from gwm_model.networks.segmenter import general_segmenter

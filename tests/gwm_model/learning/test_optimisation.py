@@ -13,15 +13,15 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from gwm.extras.distill.detector import training as compact_training
+from gwm.extras.distill.detector.loss import Batch
+from gwm.extras.distill.detector.network import CompactNetwork
+from gwm.extras.recordings.algorithms.cameras.fitting import fit
+from gwm.extras.recordings.algorithms.tracks.separator import Separator
 from gwm_model.config import BackboneConfig, ObjectiveConfig, OptimizerConfig, SegmenterConfig
-from gwm_model.detector.compact import training as compact_training
-from gwm_model.detector.compact.loss import Batch
-from gwm_model.detector.compact.network import CompactNetwork
 from gwm_model.detector.labels.image import LabelledImage
 from gwm_model.detector.loss import cell_targets
 from gwm_model.detector.training import HeadSample, HeadTrainer, new_head
-from gwm_model.extras.cameras.fitting import fit
-from gwm_model.extras.tracks.separator import Separator
 from gwm_model.learning.optimisation import make_adamw, set_gradients, update_weights
 from gwm_model.learning.training import SegmenterLoss, TrainBatch, make_optimizer, train_step
 from gwm_model.networks.segmenter import build_segmenter

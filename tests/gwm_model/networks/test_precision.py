@@ -7,10 +7,10 @@ import pytest
 import torch
 from torch.nn import functional as F
 
+from gwm.adaptation.still_image_probe import fit_probe
 from gwm.extras.demo.scenes import render_scene
 from gwm_model import ObjectFinder
 from gwm_model.config import BackboneConfig, ObjectiveConfig, OptimizerConfig, Precision, SegmenterConfig
-from gwm_model.extras.adapt.still_image_probe import fit_probe
 from gwm_model.learning.training import SegmenterLoss, TrainBatch, make_optimizer, train_step
 from gwm_model.networks.heads import joined
 from gwm_model.networks.precision import precision_on

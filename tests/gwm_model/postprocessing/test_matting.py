@@ -2,7 +2,7 @@ import cv2
 import numpy as np
 import pytest
 
-from gwm_model.extras.cutouts import cut_out
+from gwm.extras.render.soft_cutout import cut_out
 from gwm_model.postprocessing.matting import soft_edges
 
 FRONT, BACK = (230, 100, 30), (20, 80, 150)

@@ -17,10 +17,10 @@ from gwm.cli import help_pages
 from gwm.cli.command_line import read_command_line
 from gwm.cli.main import app, main
 from gwm.cli.schema import CONFIGS, SERVERS
+from gwm.commands.export import FORMATS
 from gwm.common.errors import DONE, PARTIAL
 from gwm.engine.progress import STAGES
 from gwm.engine.resources import network_stage, with_devices
-from gwm.extras.export.export import FORMATS
 from gwm.formats.flow_reader import steps_for
 from gwm.formats.migrate import FORMAT_VERSION
 from tests.helpers import tour
@@ -31,8 +31,8 @@ PAGES = {name: command.help for name, command in GROUP.commands.items()}
 EXAMPLES = re.findall(r"^  gwm (.+?)(?:   .*)?$", "\n".join(PAGES.values()), re.MULTILINE)
 ADVICE = {name: re.findall(r"^  (\w+=\S+)", page, re.MULTILINE) for name, page in PAGES.items()}
 TRIED_ELSEWHERE = {
-    "model=START": "extras/adapt/test_adapt.py",
-    "examples=FOLDER": "extras/adapt/test_examples.py",
+    "model=START": "adaptation/test_adapt.py",
+    "examples=FOLDER": "adaptation/test_examples.py",
     "use_teacher=false": "extras/distill/test_without_teacher.py",
     **dict.fromkeys(
         ("model=TEACHER", "examples=FILE", "validation=FILE", "max_frames=640"),

@@ -24,6 +24,12 @@ from PIL import Image
 
 import gwm
 from gwm.extras.demo.scenes import write_video
+from gwm.extras.distill.detector.masks import CompactOutput
+from gwm.extras.distill.detector.model import CompactDetector
+from gwm.extras.distill.detector.network import CompactNetwork
+from gwm.extras.distill.detector.predictor import CompactPredictor
+from gwm.extras.distill.detector.recipes import RESNET
+from gwm.extras.distill.detector.scale import Pyramid
 from gwm.extras.serve.served_model import _load_pyfunc
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import mask_rows
@@ -32,14 +38,8 @@ from gwm.labels.truth.datasets import read_object_truth
 from gwm.media.legend import FIRST_COLOURS, draw_legend
 from gwm.media.pictures import overlay_objects
 from gwm.resume.verify import verify
-from gwm_model.detector.compact.masks import CompactOutput
-from gwm_model.detector.compact.model import CompactDetector
-from gwm_model.detector.compact.network import CompactNetwork
-from gwm_model.detector.compact.recipes import RESNET
-from gwm_model.detector.compact.scale import Pyramid
 from gwm_model.detector.interface import DecodingRequest
 from gwm_model.detector.objects import Category, Instance
-from gwm_model.inference.compact_predictor import CompactPredictor
 from tests.helpers import tour
 from tests.helpers.classes import CLASSES, masks_with_classes, row_with_classes
 from tests.helpers.tiny_segmenter import served

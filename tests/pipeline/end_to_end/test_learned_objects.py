@@ -18,15 +18,15 @@ import pytest
 import torch
 
 import gwm
+from gwm.adaptation.examples.fitting import without_examples
 from gwm.cli.main import main
+from gwm.commands.export import export
 from gwm.commands.segment_plan import plan_segment
 from gwm.commands.train import train
 from gwm.common.errors import GwmError
 from gwm.config import ExportConfig, SegmentConfig
-from gwm.extras.adapt.examples import without_examples
 from gwm.extras.demo.scenes import render_scene, write_video
 from gwm.extras.evaluate.validation_images import ValidationImages
-from gwm.extras.export.export import export
 from gwm.formats.instance_record import UNCHECKED
 from gwm.formats.model import Model
 from gwm.formats.record import read_record

@@ -14,9 +14,9 @@ import gwm
 from gwm.extras.demo.scenes import write_video
 from gwm.extras.serve.served_model import _load_pyfunc
 from gwm.formats.masks import MaskRow, mask_rows
+from gwm.formats.model_kinds import KINDS
 from gwm.formats.rle import encode_mask
 from gwm_model.models.interface import Capabilities
-from gwm_model.models.registry import KINDS
 from tests.helpers import tour, toy_model
 from tests.helpers.tiny_segmenter import served
 

@@ -26,10 +26,10 @@ from gwm.engine.marking import JobMark, accept_inputs, marked
 from gwm.formats import manifest
 from gwm.formats.dataset import Dataset, unit_id
 from gwm.formats.job_states import FOLDER
+from gwm.formats.model_kinds import KINDS
 from gwm.inputs.checksums import checksum
 from gwm.resume.to_do import JobInputs
 from gwm.resume.units import Input
-from gwm_model.models.registry import KINDS
 from tests.helpers import toy_model
 
 pytestmark = pytest.mark.usefixtures("without_ray")

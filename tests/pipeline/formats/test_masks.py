@@ -7,7 +7,8 @@ import pytest
 from pycocotools import mask as coco
 
 from gwm.config import DecodeLimits
-from gwm.formats.masks import Inputs, MaskRow, instance_columns, mask_rows, mask_table
+from gwm.formats.masks import MaskRow, instance_columns, mask_rows, mask_table
+from gwm.formats.originals import Inputs
 from gwm.formats.rle import decode_mask, encode_box, encode_boxes, encode_mask, is_empty
 from gwm_model import Prediction
 from gwm_model.images import decode_image

@@ -17,11 +17,11 @@ import gwm
 from gwm.cli.main import main
 from gwm.commands import segment_plan
 from gwm.formats.dataset import Dataset
+from gwm.formats.model_kinds import KINDS
 from gwm.formats.shard_index import ShardIndex
 from gwm.library import masks as library
 from gwm.library.shards import ReadUnits
 from gwm.masks import job as masks_job
-from gwm_model.models.registry import KINDS
 from tests.helpers import toy_model
 
 pytestmark = pytest.mark.usefixtures("without_ray")

@@ -239,7 +239,7 @@ MAY_TOUCH_FILES = {
     "gwm_model/networks/weights.py:read_weights": "its own failed download",
     "gwm_model/networks/general.py": "the built-in model, for the script that trains it",
     "gwm_model/networks/segmenter.py:save_segmenter": "saves where a program asks it to",
-    "gwm_model/detector/compact/model.py:save_pretrained": "saves where a program asks it to",
+    "pipeline/gwm/extras/distill/detector/model.py:save_pretrained": "saves where a program asks it to",
 }
 
 

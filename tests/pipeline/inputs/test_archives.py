@@ -15,10 +15,10 @@ import pyarrow.parquet as pq
 import pytest
 import webdataset
 
+from gwm.adaptation.plan import chosen_inputs
 from gwm.cli.main import main
 from gwm.common.errors import UnitError
 from gwm.config import AdaptConfig
-from gwm.extras.adapt.plan import chosen_inputs
 from gwm.inputs.files import read_contents, read_input
 from gwm.inputs.kinds import Source
 from gwm.inputs.sources import find_images

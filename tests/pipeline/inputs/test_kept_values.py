@@ -9,7 +9,8 @@ from gwm.cli.main import main
 from gwm.common.errors import DONE, PARTIAL
 from gwm.common.limits import MAX_SIDECAR_BYTES
 from gwm.config import DecodeLimits
-from gwm.formats.masks import Inputs, MaskRow
+from gwm.formats.masks import MaskRow
+from gwm.formats.originals import Inputs
 from gwm.inputs.columns import plain
 from gwm.inputs.sources import find_images, unpacked
 from tests.helpers.input_files import FRAMES, encoded, pack, put, rows

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
+from gwm.adaptation.plan import chosen_inputs, inputs_of
 from gwm.commands.prepare import prepare
 from gwm.common.console import say_once
 from gwm.config import AdaptConfig, DecodeLimits, PrepareConfig
-from gwm.extras.adapt.plan import chosen_inputs, inputs_of
 from gwm.formats.dataset import Dataset
 from gwm.inputs.recordings import recording_of, recordings_of
 from gwm.inputs.sources import find_images, find_videos, unpacked

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from gwm.adaptation.plan import chosen_inputs
 from gwm.common.console import say_once
 from gwm.config import AdaptConfig, DecodeLimits
-from gwm.extras.adapt.plan import chosen_inputs
 from gwm.inputs.files import Contents, read_contents, read_input
 from gwm.inputs.kinds import Source
 from gwm.inputs.sources import find_images

@@ -8,8 +8,8 @@ import numpy as np
 import PIL.Image
 import pytest
 
+from gwm.adaptation.examples.files import examples_digest, read_example_masks
 from gwm.common.errors import GwmError
-from gwm.extras.adapt.example_files import examples_digest, read_example_masks
 from gwm.io import storage
 from gwm.media.images import Mask
 from tests.helpers.annotated_images import (

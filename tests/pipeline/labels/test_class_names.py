@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from gwm.adaptation.examples.files import read_examples
 from gwm.common.errors import GwmError
 from gwm.config import SegmentConfig
-from gwm.extras.adapt.example_files import read_examples
 from gwm.labels.truth.datasets import read_object_truth
 from gwm.labels.truth.objects import check_num_classes
 

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
+from gwm.adaptation.examples.files import read_examples
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import AdaptConfig
-from gwm.extras.adapt.example_files import read_examples
 from gwm.extras.evaluate.mot_files import parse_mot
 from gwm.extras.evaluate.objects.truth import find_object_truth
 from gwm.extras.evaluate.validation_images import ValidationImages

@@ -7,9 +7,9 @@ import cv2
 import numpy as np
 import pytest
 
+from gwm.adaptation.examples.files import read_example_masks
 from gwm.common.errors import GwmError
 from gwm.config import DecodeLimits
-from gwm.extras.adapt.example_files import read_example_masks
 from gwm.inputs.kinds import Source
 from gwm.inputs.sources import find_images
 from gwm.labels.truth.datasets import read_object_truth

@@ -229,7 +229,7 @@ def test_a_graph_of_a_model_that_needs_tiles_is_exported_only_on_request(
     name: str, model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any
 ) -> None:
     monkeypatch.setattr(Model, "default_tiles", 2)
-    monkeypatch.setattr("gwm.extras.export.export.resolve_name", lambda _: lambda *_: b"graph")
+    monkeypatch.setattr("gwm.commands.export.resolve_name", lambda _: lambda *_: b"graph")
     command = ["export", str(model), str(graph := tmp_path / name)]
     for options, message in (([], "add tiles=1"), (["tiles=2"], "tiles must be 1")):
         assert main([*command, *options]) != 0

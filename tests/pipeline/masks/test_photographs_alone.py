@@ -9,7 +9,7 @@ import pytest
 from tests.helpers.sources import run_with_blocked
 
 PROGRAM = """
-import gwm.extras.adapt.steps  # it trains the model if none is given
+import gwm.adaptation.steps  # it trains the model if none is given
 from gwm.cli.main import main
 
 for options in ([], ["write_objects=true", "cutouts=true"]):

@@ -12,8 +12,8 @@ import pytest
 from av.stream import Disposition
 from PIL import Image
 
+from gwm.commands.export import export
 from gwm.config import DecodeLimits, ExportConfig
-from gwm.extras.export.export import export
 from gwm.extras.render.video_writer import VideoWriter
 from gwm.inputs.kinds import Source
 from gwm.inputs.sources import find_images

@@ -10,7 +10,8 @@ import pytest
 from gwm.config import DecodeLimits
 from gwm.formats.dataset import Dataset, unit_id
 from gwm.formats.manifest import ShardEntry
-from gwm.formats.masks import Inputs, MaskRow, mask_table
+from gwm.formats.masks import MaskRow, mask_table
+from gwm.formats.originals import Inputs
 from gwm.formats.rle import encode_mask
 from gwm.report.draw import DrawSample
 from gwm.report.masks import _empty_masks

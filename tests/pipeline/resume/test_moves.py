@@ -16,12 +16,12 @@ import pytest
 
 import gwm
 from gwm.cli.main import main
+from gwm.commands.adapt import adapt
 from gwm.commands.prepare import prepare
 from gwm.commands.segment import segment
 from gwm.commands.segment_plan import plan_segment
 from gwm.common.load_config import load_config
 from gwm.config import AdaptConfig, SegmentConfig
-from gwm.extras.adapt.adapt import adapt
 from gwm.formats import input_index
 from gwm.formats.dataset import Dataset
 from gwm.io import storage

@@ -36,6 +36,7 @@ from gwm.engine.job import Job
 from gwm.extras.demo.scenes import render_scene
 from gwm.formats.dataset import Dataset
 from gwm.formats.model import Model
+from gwm.formats.model_kinds import KINDS
 from gwm.io import storage
 from gwm.tracking.mlflow_logger import MlflowLogger, artifact_location
 from gwm.tracking.mlflow_models import REQUIREMENTS, _requirement
@@ -130,7 +131,8 @@ def test_the_requirements_have_every_package_that_a_served_model_can_import() ->
     imports = grimp.build_graph(
         "gwm", "gwm_model", include_external_packages=True, exclude_type_checking_imports=True, cache_dir=None
     )
-    reached = imports.find_upstream_modules("gwm.extras.serve.served_model")
+    loaders = ("gwm.extras.serve.served_model", *KINDS.values())
+    reached = {module for loader in loaders for module in imports.find_upstream_modules(loader)}
     of_storage = {"aiohttp", "botocore", "s3fs", "yarl"}  # the model gets its images as bytes
     of_extras = {"pydensecrf", "sklearn"}
     distributions = metadata.packages_distributions()

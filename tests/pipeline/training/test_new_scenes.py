@@ -28,7 +28,7 @@ from gwm.training import loop, split
 from gwm.training.batches import BatchLoader
 from gwm_model import load_segmenter
 from gwm_model.config import SegmenterConfig
-from gwm_model.extras.export import export_onnx
+from gwm_model.export import export_onnx
 from tests.helpers import default_model
 from tests.helpers.fixed_camera import footage, scenery
 

@@ -14,8 +14,9 @@ from gwm.extras.demo.inputs import truth_of, video_name
 from gwm.extras.demo.sample import spread_frames
 from gwm.extras.evaluate.metrics import jaccard
 from gwm.formats.dataset import Dataset
-from gwm.formats.masks import Inputs, MaskRow, mask_rows
+from gwm.formats.masks import MaskRow, mask_rows
 from gwm.formats.names import sequence_name
+from gwm.formats.originals import Inputs
 from gwm.formats.rle import decode_mask
 from gwm.io import storage
 from gwm.labels.mask_files import read_truth

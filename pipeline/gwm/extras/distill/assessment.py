@@ -13,7 +13,18 @@ from gwm.common.torch_setup import set_up_torch
 from gwm.config import SegmentConfig
 from gwm.engine.stage import Stage
 from gwm.extras.distill.classes import scores_by_class
+from gwm.extras.distill.detector.calibration import (
+    choose_threshold,
+    threshold_from_examples,
+    threshold_without_examples,
+    with_scenes,
+)
+from gwm.extras.distill.detector.labels import WITH_EXAMPLES, boxes_of, pseudo_labelled, split_at
+from gwm.extras.distill.detector.model import CompactDetector
+from gwm.extras.distill.detector.naming import fit_class_probe
+from gwm.extras.distill.detector.predictor import CompactPredictor
 from gwm.extras.distill.differences import Difference, largest_differences
+from gwm.extras.distill.models import detector_of, unsaved_model
 from gwm.extras.distill.motion_check import check_by_motion
 from gwm.extras.distill.plan import DistillPlan
 from gwm.extras.distill.separation_check import check_separation
@@ -26,20 +37,10 @@ from gwm.formats.validation import read_validation
 from gwm.labels.label_files.labelme import IGNORE_LABEL
 from gwm_model.config import MIN_CONFIDENCE
 from gwm_model.detector.calibration import MIN_THRESHOLD, count_error_at
-from gwm_model.detector.compact.calibration import (
-    choose_threshold,
-    threshold_from_examples,
-    threshold_without_examples,
-    with_scenes,
-)
-from gwm_model.detector.compact.labels import WITH_EXAMPLES, boxes_of, pseudo_labelled, split_at
-from gwm_model.detector.compact.model import CompactDetector
-from gwm_model.detector.compact.naming import fit_class_probe
 from gwm_model.detector.interface import DecodingRequest
 from gwm_model.detector.labels.image import UNKNOWN_CLASS
 from gwm_model.detector.metrics import ImageComparison, ap50, match_boxes
 from gwm_model.images import anchor_positions
-from gwm_model.inference.compact_predictor import CompactPredictor
 from gwm_model.postprocessing.sam import Sam
 
 if TYPE_CHECKING:
@@ -102,7 +103,7 @@ class Assess(Stage[LabelledSample, Assessment]):
         left_out = [name for name in left_out_examples(unit) if name in labelled]
         threshold = self._final_threshold(unit, seen, left_out)
         detector = with_scenes(
-            replace(trained.compact_detector(), threshold=threshold),
+            replace(detector_of(trained), threshold=threshold),
             [seen[name].embedding for name in scenes],
             [seen[name].embedding for name in held_out],
         )
@@ -132,7 +133,7 @@ class Assess(Stage[LabelledSample, Assessment]):
 
     def _see(self, model: Model, sample: LabelledSample, names: Sequence[str]) -> dict[str, _Seen]:
         """Runs an uncalibrated detector on some images of the sample, and compares it with their labels."""
-        finder = CompactPredictor.of(model.compact_detector(), self._device)
+        finder = CompactPredictor.of(detector_of(model), self._device)
         wanted = {*names}
         scored = sample.held_out | sample.examples.keys()
         seen = {}
@@ -222,7 +223,7 @@ class Assess(Stage[LabelledSample, Assessment]):
         self, detector: CompactDetector, sample: LabelledSample, names: Sequence[str]
     ) -> dict[str, float]:
         """Measures the seconds that each model takes for an image, with its masks."""
-        finders = both_finders(self._teacher, self._config.tiles, Model.of(detector, "", ""), self._device)
+        finders = both_finders(self._teacher, self._config.tiles, unsaved_model(detector), self._device)
         seconds = {}
         for role, finder in finders.items():
             originals = map(sample.image, islice(cycle(names), finder.batch_size))

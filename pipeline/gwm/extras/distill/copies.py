@@ -12,6 +12,7 @@ from gwm.common.errors import UnitError
 from gwm.config import FrameSelection
 from gwm.engine.planning import check_size
 from gwm.engine.stage import Stage
+from gwm.extras.distill.detector.familiarity import grey_outside
 from gwm.extras.distill.references import (
     MIN_REFERENCES,
     REFERENCE_PIXELS,
@@ -29,7 +30,6 @@ from gwm.masks.load_chunk import load_stills
 from gwm.media.frames import FrameList, all_frames, channels_last, closing_video
 from gwm.media.video import probe
 from gwm.roi import RegionsOfInterest
-from gwm_model.detector.compact.familiarity import grey_outside
 from gwm_model.images import Image, as_pixels, downscaled_size, encode_image, resize_map
 from gwm_model.stills import Downscaler
 

@@ -4,13 +4,13 @@ from collections.abc import Mapping, Sequence
 from typing import Literal, NamedTuple
 
 from gwm.common.errors import parsing
+from gwm.extras.distill.detector.motion import camera
+from gwm.extras.distill.detector.motion.labels import Correction
 from gwm.formats import ownership
 from gwm.formats.objects import ObjectRecord
 from gwm.formats.rle import encode_box
 from gwm.io import storage
 from gwm_model.config import MIN_CONFIDENCE
-from gwm_model.detector.motion import camera
-from gwm_model.detector.motion.labels import Correction
 from gwm_model.detector.objects import Box
 
 Obstacle = camera.Obstacle | Literal["no_movers"]

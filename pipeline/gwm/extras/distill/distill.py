@@ -11,6 +11,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from gwm.adaptation.examples.fitting import BoxedExamples, chosen_class_id, write_labelled
+from gwm.adaptation.plan import say_if_outdated
 from gwm.common.console import Progress, inform, say, without_secrets
 from gwm.common.errors import GwmError, parsing
 from gwm.common.torch_setup import flush_denormals
@@ -19,10 +21,10 @@ from gwm.engine.marking import marks_output
 from gwm.engine.progress import JobProgress, write_summary
 from gwm.engine.run import Run, open_run
 from gwm.engine.workload import Workload
-from gwm.extras.adapt.examples import BoxedExamples, chosen_class_id, write_labelled
-from gwm.extras.adapt.plan import say_if_outdated
 from gwm.extras.distill.assessment import Assess, Assessment
 from gwm.extras.distill.classes import class_faults, class_warning
+from gwm.extras.distill.detector.model import CompactDetector
+from gwm.extras.distill.detector.network import CompactNetwork
 from gwm.extras.distill.layout import DISTILLATION
 from gwm.extras.distill.motion import correct_by_motion
 from gwm.extras.distill.motion_check import motion_warning
@@ -64,8 +66,6 @@ from gwm.formats.provenance import DISTILLATION_FILE, model_rests_on, prediction
 from gwm.formats.validation import read_validation
 from gwm.io import storage
 from gwm.training.loop import METRICS_FILE
-from gwm_model.detector.compact.model import CompactDetector
-from gwm_model.detector.compact.network import CompactNetwork
 from gwm_model.provenance import with_terms
 
 

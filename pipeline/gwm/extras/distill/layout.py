@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from gwm.extras.adapt.layout import ADAPTATION
+from gwm.adaptation.layout import ADAPTATION
 from gwm.formats.layouts import CHECKPOINT_FILES, FLOW, MASKS, MODEL_FILES, TRAINING, WEIGHTS
 from gwm.formats.model import LABELLED
 from gwm.formats.ownership import Layout

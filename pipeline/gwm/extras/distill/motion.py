@@ -10,13 +10,13 @@ from gwm.engine.run import Run
 from gwm.engine.stage import Stage
 from gwm.engine.workload import Workload
 from gwm.extras.distill.corrections import CorrectedImage, read_corrections, read_obstacle, write_corrections
+from gwm.extras.distill.detector.motion.labels import corrected, without_specks
 from gwm.extras.distill.motion_report import obstacles_in_words
 from gwm.extras.distill.plan import DistillPlan
 from gwm.extras.distill.references import References, input_of
 from gwm.extras.distill.teacher import LabelledSample
 from gwm.formats.masks import MaskRow
 from gwm.io import storage
-from gwm_model.detector.motion.labels import corrected, without_specks
 
 SHORT_CLIP_S = 30
 """An object may rest for all of a shorter video, so none of the teacher's objects becomes background there."""

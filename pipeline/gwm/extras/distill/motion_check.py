@@ -5,12 +5,12 @@ from typing import Any
 
 import numpy as np
 
+from gwm.extras.distill.detector.motion.check import MotionCounts, compare_with_motion
+from gwm.extras.distill.detector.motion.labels import speck_size
+from gwm.extras.distill.detector.predictor import CompactPredictor
 from gwm.extras.distill.references import References, input_of
 from gwm.extras.distill.teacher import LabelledSample
-from gwm_model.detector.motion.check import MotionCounts, compare_with_motion
-from gwm_model.detector.motion.labels import speck_size
 from gwm_model.images import anchor_positions
-from gwm_model.inference.compact_predictor import CompactPredictor
 
 MAX_VIDEOS = 4
 NUM_FRAMES = 24

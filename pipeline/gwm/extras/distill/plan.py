@@ -8,16 +8,17 @@ from itertools import islice
 
 import numpy as np
 
+from gwm.adaptation.examples.files import ExampleLabels, read_examples
+from gwm.adaptation.examples.fitting import SIDE_PX, BoxedExamples, read_boxed_examples
+from gwm.adaptation.examples.images import InputSearch
+from gwm.adaptation.plan import inputs_of
 from gwm.common.console import counted, printable
 from gwm.common.errors import GwmError
 from gwm.config import AdaptConfig, DistillConfig, SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.resolve import resolve
 from gwm.engine.run import SharedOptions
-from gwm.extras.adapt.example_files import ExampleLabels, read_examples
-from gwm.extras.adapt.example_images import InputSearch
-from gwm.extras.adapt.examples import SIDE_PX, BoxedExamples, read_boxed_examples
-from gwm.extras.adapt.plan import inputs_of
+from gwm.extras.distill.detector.scale import SCALE
 from gwm.extras.distill.layout import DISTILLATION
 from gwm.formats import ownership
 from gwm.formats.model import Model
@@ -31,7 +32,6 @@ from gwm.labels.truth.objects import ObjectTruth, check_num_classes
 from gwm.resume.moves import follow_inputs, listing_digest, stamps_digest
 from gwm.roi import RegionsOfInterest
 from gwm.tracking.registered_model import is_builtin, model_folder
-from gwm_model.detector.compact.scale import SCALE
 from gwm_model.detector.objects import Category
 from gwm_model.postprocessing.boxes import size
 

@@ -5,10 +5,10 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from gwm.common.errors import parsing
+from gwm.extras.distill.detector.motion.camera import StaticCamera
 from gwm.formats import ownership
 from gwm.formats.rle import decode_mask
 from gwm.io import storage
-from gwm_model.detector.motion.camera import StaticCamera
 from gwm_model.images import decode_image
 from gwm_model.scene.background import NumberedFrame
 

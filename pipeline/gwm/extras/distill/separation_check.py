@@ -9,13 +9,13 @@ from typing import Any
 import numpy as np
 
 from gwm.common.console import inform
+from gwm.extras.distill.detector.predictor import CompactPredictor
+from gwm.extras.distill.detector.separation import Separation, separation_in
 from gwm.extras.distill.plan import DistillPlan
 from gwm.extras.distill.teacher import LabelledSample
 from gwm.formats.instance_record import read_instance_record
 from gwm_model.config import MIN_CONFIDENCE
-from gwm_model.detector.labels.separation import Separation, separation_in
 from gwm_model.images import anchor_positions
-from gwm_model.inference.compact_predictor import CompactPredictor
 from gwm_model.postprocessing.sam import QUICK_SIDE_PX, Sam, load_sam
 
 NUM_IMAGES = 8

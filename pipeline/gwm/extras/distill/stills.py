@@ -15,6 +15,12 @@ from gwm.engine.run import Run
 from gwm.engine.stage import Stage
 from gwm.engine.workload import Workload
 from gwm.extras.distill.corrections import CorrectedImage, read_corrections, write_corrections
+from gwm.extras.distill.detector.labels import LOWEST_LABEL_CONFIDENCE
+from gwm.extras.distill.detector.model import CompactDetector
+from gwm.extras.distill.detector.motion.labels import relabelled
+from gwm.extras.distill.detector.network import CompactNetwork
+from gwm.extras.distill.detector.predictor import CompactPredictor
+from gwm.extras.distill.models import detector_of
 from gwm.extras.distill.references import input_of
 from gwm.extras.distill.teacher import LabelledSample
 from gwm.extras.distill.training import train_co_teacher, with_usual_steps
@@ -22,13 +28,8 @@ from gwm.extras.distill.training_set import pyramid_for
 from gwm.formats.model import Model
 from gwm.io import storage
 from gwm_model.detector.calibration import calibrated_threshold
-from gwm_model.detector.compact.labels import LOWEST_LABEL_CONFIDENCE
-from gwm_model.detector.compact.model import CompactDetector
-from gwm_model.detector.compact.network import CompactNetwork
 from gwm_model.detector.metrics import ImageComparison
-from gwm_model.detector.motion.labels import relabelled
 from gwm_model.images import anchor_positions
-from gwm_model.inference.compact_predictor import CompactPredictor
 
 RESEMBLING_DISTANCE = 0.015
 """An image within this cosine distance of a frame shows its scene. Another camera is usually beyond 0.05."""
@@ -75,7 +76,7 @@ class RelabelStills(Stage[str, dict[str, CorrectedImage]]):
     def load(self, device: str, num_threads: int) -> None:
         """Loads the co-teacher, and calibrates it on corrected frames. That gives each worker the same threshold."""
         set_up_torch(num_threads, device)
-        co_teacher = self._co_teacher.compact_detector()
+        co_teacher = detector_of(self._co_teacher)
         finder = CompactPredictor.of(co_teacher, device)
         frames = sorted(self._sample.corrections)
         positions = anchor_positions(len(frames), CALIBRATION_FRAMES)

@@ -3,16 +3,22 @@
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+from gwm.adaptation.examples.fitting import SIDE_PX, BoxedExamples, fit_instance_head, without_examples
+from gwm.adaptation.layout import ADAPTATION
+from gwm.adaptation.plan import check_takes_boxes, inputs_of, open_job
 from gwm.common.console import counted, inform, say
 from gwm.common.errors import GwmError
 from gwm.config import FrameSelection, SegmentConfig
 from gwm.engine.run import Run
 from gwm.engine.workload import Workload
-from gwm.extras.adapt.examples import SIDE_PX, BoxedExamples, fit_instance_head, without_examples
-from gwm.extras.adapt.layout import ADAPTATION
-from gwm.extras.adapt.plan import check_takes_boxes, inputs_of, open_job
 from gwm.extras.distill.copies import REFERENCES, SAMPLE, CopySample
 from gwm.extras.distill.corrections import CorrectedImage, Obstacle
+from gwm.extras.distill.detector.labels import (
+    BACKGROUND_CONFIDENCE,
+    WITH_EXAMPLES,
+    LabelRule,
+    rule_without_examples,
+)
 from gwm.extras.distill.layout import COPIES
 from gwm.extras.distill.moving_frames import moving_frames
 from gwm.extras.distill.plan import DistillPlan
@@ -30,12 +36,6 @@ from gwm.io import storage
 from gwm.masks.job import masks_job, write_masks
 from gwm.resume.to_do import JobInputs
 from gwm_model.config import RefineConfig
-from gwm_model.detector.compact.labels import (
-    BACKGROUND_CONFIDENCE,
-    WITH_EXAMPLES,
-    LabelRule,
-    rule_without_examples,
-)
 from gwm_model.detector.labels.boxes import BoxExample
 from gwm_model.detector.objects import Instance
 from gwm_model.images import Image, anchor_positions, as_pixels, decode_image, encode_image

@@ -16,6 +16,14 @@ from gwm.config import TrainConfig
 from gwm.engine.resources import torch_device, with_devices
 from gwm.engine.run import Run
 from gwm.engine.workload import Workload
+from gwm.extras.distill.detector.loss import Batch
+from gwm.extras.distill.detector.model import CompactDetector
+from gwm.extras.distill.detector.network import CompactNetwork
+from gwm.extras.distill.detector.pieces import PIECE_PX, SPARE_RESOLUTION
+from gwm.extras.distill.detector.recipes import LIGHT
+from gwm.extras.distill.detector.sampling import SAMPLING, CropSampler
+from gwm.extras.distill.detector.training import make_optimizer, train_step
+from gwm.extras.distill.detector.workers import share_batch_norm
 from gwm.extras.distill.plan import DistillPlan
 from gwm.extras.distill.teacher import LabelledSample
 from gwm.extras.distill.training_set import (
@@ -35,14 +43,6 @@ from gwm.tracking.mlflow_logger import MlflowLogger
 from gwm.training.log import Listener, TrainingLog
 from gwm.training.ranks import Ranks
 from gwm.training.steps import StepLoop, Trained, WorkerJob
-from gwm_model.detector.compact.loss import Batch
-from gwm_model.detector.compact.model import CompactDetector
-from gwm_model.detector.compact.network import CompactNetwork
-from gwm_model.detector.compact.pieces import PIECE_PX, SPARE_RESOLUTION
-from gwm_model.detector.compact.recipes import LIGHT
-from gwm_model.detector.compact.sampling import SAMPLING, CropSampler
-from gwm_model.detector.compact.training import make_optimizer, train_step
-from gwm_model.detector.compact.workers import share_batch_norm
 from gwm_model.detector.examples import last_fold
 from gwm_model.errors import first_line
 

@@ -15,6 +15,20 @@ from gwm.common.torch_setup import set_up_torch
 from gwm.engine.run import Run
 from gwm.engine.stage import Stage
 from gwm.engine.workload import Workload
+from gwm.extras.distill.detector.fusion import fuse_objects
+from gwm.extras.distill.detector.labels import (
+    BACKGROUND_CONFIDENCE,
+    boxes_of,
+    labelled_example,
+    pseudo_labelled,
+)
+from gwm.extras.distill.detector.model import CompactDetector
+from gwm.extras.distill.detector.naming import fit_class_probe
+from gwm.extras.distill.detector.pieces import Piece, pieces_of
+from gwm.extras.distill.detector.predictor import CompactPredictor
+from gwm.extras.distill.detector.sampling import PieceEntry
+from gwm.extras.distill.detector.scale import Pyramid, choose_pyramid
+from gwm.extras.distill.models import detector_of
 from gwm.extras.distill.sample import training_weights
 from gwm.extras.distill.teacher import LabelledSample
 from gwm.formats import ownership
@@ -22,24 +36,11 @@ from gwm.formats.masks import MaskRow
 from gwm.formats.model import Model
 from gwm.io import storage
 from gwm_model.config import MIN_CONFIDENCE
-from gwm_model.detector.compact.fusion import fuse_objects
-from gwm_model.detector.compact.labels import (
-    BACKGROUND_CONFIDENCE,
-    boxes_of,
-    labelled_example,
-    pseudo_labelled,
-)
-from gwm_model.detector.compact.model import CompactDetector
-from gwm_model.detector.compact.naming import fit_class_probe
-from gwm_model.detector.compact.pieces import Piece, pieces_of
-from gwm_model.detector.compact.sampling import PieceEntry
-from gwm_model.detector.compact.scale import Pyramid, choose_pyramid
 from gwm_model.detector.examples import outliner_for
 from gwm_model.detector.labels.boxes import BoxExample, with_outlines
 from gwm_model.detector.labels.image import LabelledImage
 from gwm_model.detector.objects import Instance
 from gwm_model.images import Image, decode_image, encode_image, encode_pixels
-from gwm_model.inference.compact_predictor import CompactPredictor
 
 EntriesByImage = Mapping[str, Sequence[PieceEntry]]
 
@@ -164,14 +165,14 @@ class WriteFusedPieces(WritePieces):
     has_network = True
 
     def __init__(self, sample: LabelledSample, teacher: Model, co_teacher: Model, work_url: str) -> None:
-        super().__init__(sample, co_teacher.compact_detector(), work_url)
+        super().__init__(sample, detector_of(co_teacher), work_url)
         self._teacher = teacher
         self._co_teacher = co_teacher
 
     def load(self, device: str, num_threads: int) -> None:
         """Loads the co-teacher, and fits any probe. That takes seconds, and gives each worker the same one."""
         set_up_torch(num_threads, device)
-        finder = CompactPredictor.of(self._co_teacher.compact_detector(), device)
+        finder = CompactPredictor.of(detector_of(self._co_teacher), device)
         self._finder = replace(finder, min_confidence=BACKGROUND_CONFIDENCE)
         if not self._class_names:
             return

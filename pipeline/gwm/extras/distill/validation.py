@@ -13,6 +13,7 @@ from gwm.engine.run import Run
 from gwm.engine.workload import Workload
 from gwm.extras.distill.assessment import both_finders
 from gwm.extras.distill.classes import scores_by_class
+from gwm.extras.distill.models import detector_of
 from gwm.extras.evaluate.objects.classes import PairedClasses
 from gwm.extras.evaluate.objects.scores import ComparedImage, object_scores
 from gwm.extras.evaluate.own_examples import new_objects
@@ -43,7 +44,7 @@ class ValidationBoxes:
     def new_to(self, detector: Model) -> "ValidationBoxes":
         """Returns the images that were no examples of a detector. Raises GwmError if no object is left."""
         with as_gwm_error(GwmError, "The detector is written, but it is not scored"):
-            truth, _ = new_objects(self.truth, detector.compact_detector().example_images, "validation=")
+            truth, _ = new_objects(self.truth, detector_of(detector).example_images, "validation=")
         return replace(self, truth=truth)
 
     def score(self, run: Run, teacher: Model | None, tiles: int | None, detector: Model) -> dict[str, Any]:

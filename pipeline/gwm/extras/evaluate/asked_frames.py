@@ -13,7 +13,6 @@ from typing import NamedTuple
 from gwm.common.console import inform
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits, FrameSelection
-from gwm.extras.export.changes import InputChanges
 from gwm.extras.recordings.status import incomplete_videos
 from gwm.extras.recordings.videos import recorded_selection, shards_by_video
 from gwm.formats.names import sequence_name
@@ -22,6 +21,7 @@ from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.tables import read_columns
 from gwm.media.ffmpeg.index import VideoIndex
 from gwm.media.video import probe
+from gwm.resume.input_changes import InputChanges
 
 SKIPPED_BY = "gwm segment skipped them by decode.stride, fps, start_s, end_s or a list of clips"
 

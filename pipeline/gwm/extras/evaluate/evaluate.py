@@ -221,8 +221,8 @@ def _current_tracks(config: EvaluateConfig) -> dict[str, _Tracks]:
 
     Raises GwmError if a video has been replaced since it was segmented.
     """
-    from gwm.extras.export.mot import FRAMES_FOLDER, mot_lines, mot_sequences
     from gwm.extras.export.shards import CheckedExport
+    from gwm.extras.recordings.export.mot import FRAMES_FOLDER, mot_lines, mot_sequences
 
     changes = changes_of(str(config.masks), config.decode)
     if sentence := changes.sentence("replaced", "so the tracks are out of date"):

@@ -14,7 +14,6 @@ from gwm.engine.resolve import check_job_precision, resolve
 from gwm.extras.evaluate.layouts import AnnotatedSequence, GroundTruth, official_positions, paper_positions
 from gwm.extras.evaluate.metrics import Scores
 from gwm.extras.evaluate.predictions import Place, Predictions
-from gwm.extras.export.changes import find_changes, without_log_messages
 from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import unit_of
@@ -27,6 +26,7 @@ from gwm.labels.truth.pairing import find_image_files
 from gwm.labels.truth.pictures import image_at
 from gwm.media.frames import FrameList, probed_frames
 from gwm.report.page import Sample
+from gwm.resume.input_changes import find_changes, without_log_messages
 from gwm.tracking.registered_model import model_folder
 
 MODEL_PROTOCOLS = ("label_free", "paper", "oracle")

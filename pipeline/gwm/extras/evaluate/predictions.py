@@ -20,7 +20,6 @@ from gwm.common.limits import MAX_ZIPPED_MASK_BYTES, size_in_words
 from gwm.config import DecodeLimits
 from gwm.extras.evaluate.asked_frames import AskedFrames
 from gwm.extras.evaluate.layouts import AnnotatedSequence, frame_name
-from gwm.extras.export.changes import InputChanges, find_changes
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import unit_of
 from gwm.formats.masks import readable_mask
@@ -37,6 +36,7 @@ from gwm.io import storage
 from gwm.labels.mask_files import Map, decode_mask_file, read_mask_file
 from gwm.labels.truth.pairing import Label, Pairing
 from gwm.labels.truth.pictures import Picture
+from gwm.resume.input_changes import InputChanges, find_changes
 from gwm.resume.moves import with_inputs_nearby
 
 ROW_COLUMNS = ("source", "frame_index", "height_px", "width_px", "mask_rle")

@@ -36,7 +36,6 @@ from gwm.extras.evaluate.objects.truth import find_object_truth, with_images
 from gwm.extras.evaluate.own_examples import new_frames, new_objects
 from gwm.extras.evaluate.plan import FramesToScore, image_files, plan_scores
 from gwm.extras.evaluate.score_model import ModelScorer, ScoredFrame
-from gwm.extras.export.changes import without_log_messages
 from gwm.formats.comparison import suggested_threshold
 from gwm.formats.gain import gain_interval, gain_metrics
 from gwm.formats.model import builtin_segmenter
@@ -44,6 +43,7 @@ from gwm.formats.objects import ObjectList
 from gwm.labels.truth.objects import ObjectTruth
 from gwm.labels.truth.pictures import image_at
 from gwm.report.page import Sample
+from gwm.resume.input_changes import without_log_messages
 from gwm_model import ObjectFinder, Segmenter
 from gwm_model.detector.metrics import match_boxes
 from gwm_model.images import anchor_positions

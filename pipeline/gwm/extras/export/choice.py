@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from gwm.common.console import counted, printable, say
 from gwm.common.errors import GwmError
 from gwm.config import ExportConfig
-from gwm.extras.export.changes import name_and_parents, without_log_messages
 from gwm.formats.dataset import Dataset
 from gwm.formats.input_index import Manifest
 from gwm.inputs.files import is_there
@@ -15,6 +14,7 @@ from gwm.inputs.kinds import PARQUET, Source, is_web, suffix_of
 from gwm.inputs.sources import find_images
 from gwm.inputs.tables import LIST_SUFFIXES
 from gwm.io import storage
+from gwm.resume.input_changes import name_and_parents, without_log_messages
 
 
 @dataclass(slots=True)

@@ -43,9 +43,10 @@ from gwm.extras.export.shards import (
 )
 from gwm.extras.export.written import ExportFolder
 from gwm.formats.manifest import unit_of
-from gwm.formats.masks import Inputs, MaskRow, readable_mask
+from gwm.formats.masks import MaskRow, readable_mask
 from gwm.formats.names import safe_key, sequence_name
 from gwm.formats.objects import OBJECT_COLUMNS
+from gwm.formats.originals import Inputs
 from gwm.formats.plain_names import plain_names
 from gwm.inputs.sandbox import sandboxed
 from gwm.media.pictures import encode_mask_png, voc_palette

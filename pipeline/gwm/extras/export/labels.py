@@ -55,9 +55,10 @@ from gwm.extras.export.single_file import open_single_file
 from gwm.extras.export.validation_split import ExportedImage, split_images
 from gwm.extras.export.written import ExportFolder
 from gwm.formats.input_index import Manifest
-from gwm.formats.masks import Inputs, MaskRow, readable_mask
+from gwm.formats.masks import MaskRow, readable_mask
 from gwm.formats.names import DIGEST_MARK, MAX_NAME_BYTES, file_url, safe_key
 from gwm.formats.objects import ObjectRecord
+from gwm.formats.originals import Inputs
 from gwm.formats.plain_names import PlainNames, plain_names
 from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.search import input_root

@@ -20,20 +20,21 @@ import joblib
 from gwm.common.console import Progress, printable, say_once
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits, ExportConfig
-from gwm.extras.export.changes import Change, InputChanges
 from gwm.extras.export.choice import Choice
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import unit_of
-from gwm.formats.masks import ROW_FIELDS, Inputs, MaskRow, frame_path, readable_mask
+from gwm.formats.masks import ROW_FIELDS, MaskRow, frame_path, readable_mask
 from gwm.formats.migrate import doubtful_videos, with_untracked_objects
 from gwm.formats.names import safe_key
 from gwm.formats.objects import ID_COLUMN, LATER_OBJECT_COLUMNS, OBJECT_SCHEMA, columns_to_read, field_name
+from gwm.formats.originals import Inputs
 from gwm.formats.rle import decode_mask
 from gwm.inputs.kinds import VIDEO_SUFFIXES, suffix_of
 from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.tables import read_columns
 from gwm.media.images import Mask
 from gwm.media.video import probe
+from gwm.resume.input_changes import Change, InputChanges
 from gwm.resume.moves import with_inputs_nearby
 from gwm_model.detector.objects import Category
 

@@ -49,7 +49,7 @@ from gwm.roi import RegionsOfInterest
 from gwm_model.images import anchor_positions, resize_map
 
 if TYPE_CHECKING:
-    from gwm.extras.adapt.sampled_motion import SampledMotion
+    from gwm.adaptation.sampled_motion import SampledMotion
     from gwm_model.networks.segmenter import Segmenter
 
 MAX_CHECKED_FRAMES = 4
@@ -356,7 +356,7 @@ def motion_agreements(
         if not has_event and not all(row.area_fraction for row in rows):
             yield 0.0
         return
-    from gwm.extras.adapt.sampled_motion import sample_motion, segmenter_with_prior
+    from gwm.adaptation.sampled_motion import sample_motion, segmenter_with_prior
     from gwm_model.learning.motion_agreement import LEAST_AREA
     from gwm_model.learning.pseudo_labels import SURE
 

@@ -13,8 +13,9 @@ from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits, FrameSelection
 from gwm.formats.dataset import Dataset, own_column
 from gwm.formats.manifest import ShardEntry, input_key
-from gwm.formats.masks import Inputs, MaskRow
+from gwm.formats.masks import MaskRow
 from gwm.formats.migrate import with_untracked_objects
+from gwm.formats.originals import Inputs
 from gwm.inputs.files import with_size
 from gwm.inputs.legacy_names import input_url
 from gwm.inputs.sandbox import sandboxed

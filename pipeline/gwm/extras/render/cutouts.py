@@ -19,13 +19,13 @@ from PIL.PngImagePlugin import PngInfo
 
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
 from gwm.config import DecodeLimits
+from gwm.extras.render.soft_cutout import cut_out
 from gwm.formats.masks import MaskRow
 from gwm.formats.rle import decode_mask
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
 from gwm.media.images import Mask, read_image, read_original
 from gwm.media.pictures import text_chunk, with_chunks
-from gwm_model.extras.cutouts import cut_out
 from gwm_model.image_io.originals import Original, in_srgb
 from gwm_model.images import Image, encode_pixels, resize_image
 

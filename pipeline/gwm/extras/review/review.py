@@ -23,15 +23,15 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 from pydantic import BaseModel, Field, ValidationError
 
+from gwm.adaptation.examples.files import OF_OBJECTS, has_only_masks, read_example_masks
+from gwm.adaptation.examples.images import ExampleSearch
+from gwm.adaptation.plan import chosen_inputs
 from gwm.common.console import printable, without_secrets
 from gwm.common.errors import GwmError, UnitError
 from gwm.common.limits import MAX_REVIEW_CLICKS, MAX_REVIEW_REQUEST_BYTES, size_in_words
 from gwm.common.torch_setup import usable_gpus
 from gwm.config import AdaptConfig, DecodeLimits, Device, FrameSelection
 from gwm.engine.resolve import with_original_decoding
-from gwm.extras.adapt.example_files import OF_OBJECTS, has_only_masks, read_example_masks
-from gwm.extras.adapt.example_images import ExampleSearch
-from gwm.extras.adapt.plan import chosen_inputs
 from gwm.extras.render.cutouts import encode_cutout, opaque_part
 from gwm.extras.review.session import ReviewSession
 from gwm.extras.serve.listening import listen

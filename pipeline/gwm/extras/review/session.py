@@ -14,20 +14,22 @@ from typing import Any
 
 import numpy as np
 
-from gwm.common.errors import UnitError, as_gwm_error
-from gwm.common.limits import MAX_EXAMPLES
-from gwm.config import DecodeLimits
-from gwm.extras.adapt.example_files import mask_paths, read_example_mask, read_example_masks
-from gwm.extras.adapt.example_images import (
+from gwm.adaptation.examples.files import mask_paths, read_example_mask, read_example_masks
+from gwm.adaptation.examples.fitting import example_learner, without_examples
+from gwm.adaptation.examples.images import (
     ExampleSearch,
     read_example,
     read_with_full_mask,
 )
-from gwm.extras.adapt.examples import example_learner, without_examples
+from gwm.adaptation.examples.probe import Example, ExampleLearner
+from gwm.common.errors import UnitError, as_gwm_error
+from gwm.common.limits import MAX_EXAMPLES
+from gwm.config import DecodeLimits
 from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
-from gwm.formats.masks import Inputs, MaskRow
+from gwm.formats.masks import MaskRow
 from gwm.formats.model import Model
+from gwm.formats.originals import Inputs
 from gwm.formats.validation import what_to_expect
 from gwm.inputs.kinds import Source, suffix_of
 from gwm.inputs.sandbox import sandboxed
@@ -38,7 +40,6 @@ from gwm.media.images import Mask
 from gwm.media.pictures import encode_mask_png
 from gwm.report.samples import rows_to_label
 from gwm.resume.moves import nearby
-from gwm_model.extras.adapt.examples import Example, ExampleLearner
 from gwm_model.images import Image, anchor_positions
 from gwm_model.inference.object_finder import ObjectFinder
 from gwm_model.postprocessing.sam import Box, Click, load_sam

@@ -225,7 +225,7 @@ def test_the_chain_runs_on_ray_with_two_workers_and_merging(monkeypatch: pytest.
         words in report for words in ("Training loss", f"{100 * summary['j_mean']:.1f}", "2 DDP workers")
     )
 
-    again = answer("demo", "--paper").summary
+    again = answer("demo").summary
     assert (again["units"]["done"], again["j_mean"]) == (0, summary["j_mean"])
 
 

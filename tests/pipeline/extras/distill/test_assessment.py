@@ -13,15 +13,15 @@ from gwm.config import DistillConfig
 from gwm.extras.distill import assessment
 from gwm.extras.distill.assessment import Assess
 from gwm.extras.distill.classes import class_faults, class_warning
+from gwm.extras.distill.detector.masks import CompactOutput
+from gwm.extras.distill.detector.model import CompactDetector
+from gwm.extras.distill.detector.network import CompactNetwork
+from gwm.extras.distill.detector.scale import Pyramid
 from gwm.extras.distill.report import write_distillation_report
 from gwm.extras.distill.teacher import LabelledSample
 from gwm.extras.distill.training import INTERIM, TRAINED
 from gwm.formats.masks import MaskRow
 from gwm.formats.model import write_segmenter
-from gwm_model.detector.compact.masks import CompactOutput
-from gwm_model.detector.compact.model import CompactDetector
-from gwm_model.detector.compact.network import CompactNetwork
-from gwm_model.detector.compact.scale import Pyramid
 from gwm_model.detector.labels.boxes import BoxExample
 from gwm_model.detector.objects import Category, Instance
 from gwm_model.images import encode_image

@@ -20,23 +20,23 @@ import pyarrow as pa
 import pytest
 
 import gwm
+from gwm.commands import segment as segment_command
 from gwm.common.torch_setup import keeping_torch_settings
 from gwm.config import DistillConfig
 from gwm.extras.demo.scenes import write_video
 from gwm.extras.distill import teacher, training
+from gwm.extras.distill.detector import naming
+from gwm.extras.distill.detector.model import CompactDetector
+from gwm.extras.distill.detector.network import CompactNetwork
+from gwm.extras.distill.detector.recipes import LIGHT
+from gwm.extras.distill.detector.scale import Pyramid
 from gwm.extras.distill.plan import plan_distillation
 from gwm.formats.checkpoints import CHECKPOINTS
 from gwm.io import storage
 from gwm.masks import inference
-from gwm.masks import job as masks_job
 from gwm.tracking.mlflow_models import _save
 from gwm_model import save_segmenter
 from gwm_model.detector import examples
-from gwm_model.detector.compact import naming
-from gwm_model.detector.compact.model import CompactDetector
-from gwm_model.detector.compact.network import CompactNetwork
-from gwm_model.detector.compact.recipes import LIGHT
-from gwm_model.detector.compact.scale import Pyramid
 from gwm_model.detector.objects import Category
 from gwm_model.networks.segmenter import general_segmenter, load_segmenter
 from tests.helpers.distillation import run, shapes, summary_of, write_shapes
@@ -235,11 +235,11 @@ def test_one_chosen_class_keeps_its_number_and_a_region_makes_no_scene_unfamilia
 def test_a_slow_job_of_the_teacher_names_the_command_once(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any
 ) -> None:
-    monkeypatch.setattr(masks_job, "SLOW_JOB_S", 0)
+    monkeypatch.setattr(segment_command, "SLOW_JOB_S", 0)
     for times, model in enumerate(("detector", "detector/teacher")):
         options = f"model={folder / model}", "write_objects=true", "chunk_images=1", "report.num_samples=0"
         assert run("segment", folder / "new", tmp_path / str(times), *options) == 0
-        assert capsys.readouterr().err.count(masks_job.TRY_DISTILL) == times
+        assert capsys.readouterr().err.count(segment_command.TRY_DISTILL) == times
 
 
 def test_runs_that_die_while_labelling_and_training_end_with_the_same_detector(

@@ -5,11 +5,11 @@ from dataclasses import replace
 import numpy as np
 import torch
 
-from gwm_model.detector.compact.familiarity import grey_outside
-from gwm_model.detector.compact.model import CompactDetector
-from gwm_model.detector.compact.network import CompactNetwork
-from gwm_model.detector.compact.scale import Pyramid
-from gwm_model.inference.compact_predictor import CompactPredictor
+from gwm.extras.distill.detector.familiarity import grey_outside
+from gwm.extras.distill.detector.model import CompactDetector
+from gwm.extras.distill.detector.network import CompactNetwork
+from gwm.extras.distill.detector.predictor import CompactPredictor
+from gwm.extras.distill.detector.scale import Pyramid
 
 
 def test_an_image_is_judged_within_its_region() -> None:

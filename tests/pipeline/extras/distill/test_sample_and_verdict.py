@@ -11,8 +11,8 @@ import cv2
 import numpy as np
 import pytest
 
+from gwm.adaptation.examples import images as example_images
 from gwm.config import DistillConfig, FrameSelection
-from gwm.extras.adapt import example_images
 from gwm.extras.distill import sample
 from gwm.extras.distill.copies import CopySample
 from gwm.extras.distill.differences import marked_boxes

@@ -20,7 +20,7 @@ from gwm.config import DistillConfig
 from gwm.extras.distill import training, training_set
 from gwm.extras.distill.plan import checked_examples
 from gwm_model.detector import examples
-from gwm_model.detector.compact.mobilenet import published_mobilenet
+from gwm_model.networks.hub import published_mobilenet
 from gwm_model.postprocessing.sam import Outline
 from tests.helpers.distillation import run, shapes, summary_of, write_shapes
 from tests.helpers.found_objects import scores_of

@@ -18,11 +18,11 @@ from pycocotools.coco import COCO
 from pycocotools.cocoeval import COCOeval
 
 from gwm.cli.final_summary import result_lines
+from gwm.commands.export import WITH_OBJECTS, export
 from gwm.common.errors import GwmError
 from gwm.common.fingerprint import result_values
 from gwm.config import DecodeLimits, ExportConfig, SegmentConfig
 from gwm.extras.evaluate.objects.truth import find_object_truth
-from gwm.extras.export.export import WITH_OBJECTS, export
 from gwm.formats.comparison import NEW_SCENE_MARGIN, suggested_threshold
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import MaskRow, mask_table

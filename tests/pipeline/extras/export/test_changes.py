@@ -11,17 +11,17 @@ import cv2
 import numpy as np
 import pytest
 
+from gwm.commands.export import FLOW_FORMATS, MASK_FORMATS, WITH_IMAGES
 from gwm.commands.segment import segment
 from gwm.common.console import say_once
 from gwm.common.errors import GwmError
 from gwm.config import DecodeLimits, EvaluateConfig, ReportConfig
 from gwm.extras.demo.scenes import write_video
 from gwm.extras.evaluate.evaluate import evaluate
-from gwm.extras.export.changes import find_changes
-from gwm.extras.export.export import FLOW_FORMATS, MASK_FORMATS, WITH_IMAGES
-from gwm.extras.export.times import TABLES
+from gwm.extras.recordings.export.times import TABLES
 from gwm.formats.dataset import Dataset
 from gwm.inputs import checksums
+from gwm.resume.input_changes import find_changes
 from gwm.resume.verify import verify
 from tests.helpers.exports import exported
 from tests.helpers.stages import moving_texture

@@ -17,13 +17,13 @@ from PIL import Image
 from pycocotools.coco import COCO
 from torchvision.datasets import CocoDetection
 
+from gwm.commands.export import MASK_FORMATS, export
 from gwm.common.errors import GwmError
 from gwm.common.fingerprint import result_values
 from gwm.config import DecodeLimits, ExportConfig, SegmentConfig
 from gwm.extras.demo.scenes import render_scene, write_video
 from gwm.extras.evaluate.layouts import read_layout
 from gwm.extras.evaluate.predictions import find_predictions, read_predictions
-from gwm.extras.export.export import MASK_FORMATS, export
 from gwm.flow.flow_files import read_flow_file
 from gwm.formats.dataset import Dataset
 from gwm.formats.flow_record import flow_column, has_flow_column

@@ -12,9 +12,9 @@ import numpy as np
 import pytest
 import torch
 
+from gwm.commands.export import export
 from gwm.common.fingerprint import result_values
 from gwm.config import ExportConfig, SegmentConfig
-from gwm.extras.export.export import export
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import MaskRow, mask_table
 from gwm.formats.rle import encode_mask

@@ -11,9 +11,9 @@ import pytest
 
 from gwm.cli.final_summary import is_partial
 from gwm.cli.places import FORMATS as SINGLE_FILES
+from gwm.commands.export import FLOW_FORMATS, MASK_FORMATS
 from gwm.common.errors import GwmError
 from gwm.extras.export import written
-from gwm.extras.export.export import FLOW_FORMATS, MASK_FORMATS
 from gwm.extras.export.written import LIST
 from gwm.io import storage
 from tests.helpers.exports import Masks, exported

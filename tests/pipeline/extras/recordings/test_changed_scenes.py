@@ -6,7 +6,7 @@ import cv2
 import numpy as np
 import pytest
 
-from gwm.extras.export.track_rows import _may_be_hidden
+from gwm.extras.recordings.export.track_rows import _may_be_hidden
 from gwm.extras.recordings.scenery import SIZE_PX, SegmentedVideo, background_warning
 
 NUM_FRAMES, FPS = 300, 5

@@ -9,6 +9,8 @@ import numpy as np
 import pytest
 import yaml
 
+from gwm.extras.recordings.algorithms.tracks.linking import link
+from gwm.extras.recordings.algorithms.tracks.window import LinkSettings
 from gwm.extras.recordings.tracks.head_objects import (
     TrackClasses,
     as_detections,
@@ -18,8 +20,6 @@ from gwm.extras.recordings.tracks.head_objects import (
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import mask_rows
 from gwm_model.detector.objects import Category
-from gwm_model.extras.tracks.linking import link
-from gwm_model.extras.tracks.window import LinkSettings
 from tests.helpers.classes import row_with_classes
 from tests.helpers.written_masks import FAR, NEAR, SIZE, Masks, drawn, row_of
 

@@ -22,8 +22,8 @@ from gwm.cli.main import main
 from gwm.common.errors import DONE, PARTIAL
 from gwm.config import ExportConfig
 from gwm.extras.export.tables import Table
-from gwm.extras.export.track_rows import track_sums
 from gwm.extras.recordings import check
+from gwm.extras.recordings.export.track_rows import track_sums
 from gwm.extras.recordings.report import event_files, section
 from gwm.extras.recordings.report import pages as recordings
 from gwm.formats.model import Model

@@ -19,20 +19,20 @@ import pyarrow.parquet as pq
 import pytest
 import torch
 
+from gwm.adaptation import plan, steps
 from gwm.cli.main import main
 from gwm.common.errors import DONE, GwmError
-from gwm.extras.adapt import plan, steps
 from gwm.extras.demo.scenes import write_video
 from gwm.extras.recordings import check
+from gwm.extras.recordings.algorithms.cameras import fallback_model, pseudo_label_training, teacher
+from gwm.extras.recordings.algorithms.cameras.views import thumbnail
+from gwm.extras.recordings.students.masks import enlarged_mask_columns
 from gwm.extras.recordings.students.stages import Segment
 from gwm.formats.model import fresh_segmenter
 from gwm.formats.rle import decode_mask, encode_mask
-from gwm.masks.camera_masks import enlarged_mask_columns
 from gwm.media import sizes
 from gwm.resume.verify import verify
 from gwm_model.config import SegmenterConfig
-from gwm_model.extras.cameras import fallback_model, pseudo_label_training, teacher
-from gwm_model.extras.cameras.views import thumbnail
 from gwm_model.images import InputSize, encode_image
 from gwm_model.networks.segmenter import Segmenter
 from gwm_model.postprocessing.components import iou

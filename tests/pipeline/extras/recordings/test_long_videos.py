@@ -17,13 +17,16 @@ import pyarrow.parquet as pq
 import pytest
 import torch
 
+from gwm.adaptation.motion import uncached_loader
 from gwm.cli.main import main
 from gwm.common.errors import DONE
 from gwm.config import DecodeLimits, FrameSelection, SegmentConfig
-from gwm.extras.adapt.motion import uncached_loader
+from gwm.extras.recordings.algorithms.cameras import distillation
+from gwm.extras.recordings.algorithms.cameras.student import Student
+from gwm.extras.recordings.algorithms.cameras.training import TrainingResult
 from gwm.extras.recordings.students import model_teacher
+from gwm.extras.recordings.students import stored as camera_networks
 from gwm.extras.recordings.students.stages import Segment
-from gwm.formats import camera_networks
 from gwm.formats.flow_reader import FrameReader, open_flow_dataset
 from gwm.formats.model import Model
 from gwm.formats.validation import read_validation, write_validation
@@ -34,9 +37,6 @@ from gwm.resume.verify import verify
 from gwm.roi import RegionsOfInterest
 from gwm.training.batches import Share
 from gwm_model.config import ObjectiveConfig
-from gwm_model.extras.cameras import distillation
-from gwm_model.extras.cameras.student import Student
-from gwm_model.extras.cameras.training import TrainingResult
 from gwm_model.inference import postprocess
 from tests.helpers.paths import TESTS
 from tests.helpers.white_objects import (

@@ -16,12 +16,12 @@ import torch
 from gwm.cli.main import main
 from gwm.common.errors import DONE, PARTIAL, UnitError
 from gwm.common.torch_setup import keeping_torch_settings
+from gwm.extras.recordings.algorithms.tracks import fine_tuning
 from gwm.extras.recordings.tracks import stages
 from gwm.extras.render.mask_runs import MaskRuns
 from gwm.formats import ownership
 from gwm.formats.rle import decode_mask, encode_mask
 from gwm.resume.verify import verify
-from gwm_model.extras.tracks import fine_tuning
 from tests.helpers.hiding_ball import OBJECTS, film, hide_and_seek, picture
 from tests.helpers.white_objects import (
     SIZE,

@@ -9,15 +9,15 @@ import numpy as np
 import pytest
 import ray
 
+from gwm.commands.export import export
 from gwm.commands.segment import segment
 from gwm.common.errors import GwmError
 from gwm.config import DecodeLimits, ExportConfig
-from gwm.extras.export.export import export
+from gwm.extras.render.soft_cutout import cut_out
 from gwm.extras.render.write_overlay import WriteOverlay
 from gwm.formats.rle import decode_mask
 from gwm.inputs.sources import find_images
 from gwm.media.frames import FrameList
-from gwm_model.extras.cutouts import cut_out
 from tests.helpers.stages import StagesOfSegment
 
 

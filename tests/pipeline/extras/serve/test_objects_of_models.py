@@ -25,7 +25,7 @@ from gwm.report.training import no_gain_warning, write_training_report
 from gwm.tracking.mlflow_models import _save
 from gwm_model import Segmenter, save_segmenter
 from gwm_model.detector.settings import Calibration, HeadSettings
-from gwm_model.extras.export import export_onnx
+from gwm_model.export import export_onnx
 from tests.helpers.tiny_segmenter import served, tiny_segmenter
 
 HEIGHT, WIDTH = 960, 1440

@@ -16,10 +16,10 @@ from torchvision.models.optical_flow import raft_small
 
 import gwm
 import gwm_model
-from gwm_model.detector.compact.model import CompactDetector
-from gwm_model.detector.compact.network import CompactNetwork
-from gwm_model.detector.compact.recipes import LIGHT
-from gwm_model.detector.compact.scale import Pyramid
+from gwm.extras.distill.detector.model import CompactDetector
+from gwm.extras.distill.detector.network import CompactNetwork
+from gwm.extras.distill.detector.recipes import LIGHT
+from gwm.extras.distill.detector.scale import Pyramid
 
 IMAGE = np.random.default_rng(0).integers(0, 255, (64, 64, 3), np.uint8)
 FRAMES = torch.from_numpy(np.stack([IMAGE, np.roll(IMAGE, 2, 1)])).permute(0, 3, 1, 2)

@@ -23,7 +23,8 @@ from gwm.extras.evaluate.plan import LAYOUT
 from gwm.extras.evaluate.unlabelled.paired_masks import MaskPair, paired_masks
 from gwm.formats import ownership
 from gwm.formats.dataset import Dataset, kind_of
-from gwm.formats.masks import Inputs, MaskRow, readable_mask
+from gwm.formats.masks import MaskRow, readable_mask
+from gwm.formats.originals import Inputs
 from gwm.formats.rle import overlap_areas
 from gwm.io import storage
 from gwm.report.draw import draw_samples

@@ -15,7 +15,8 @@ from gwm.extras.recordings.report.timeline import TimelineBuilder
 from gwm.extras.recordings.status import Statuses, incomplete_videos
 from gwm.extras.recordings.videos import by_first_frame, shards_by_video
 from gwm.formats.manifest import ShardEntry
-from gwm.formats.masks import Inputs, MaskRow, mask_rows
+from gwm.formats.masks import MaskRow, mask_rows
+from gwm.formats.originals import Inputs
 from gwm.formats.validation import Checks
 from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed

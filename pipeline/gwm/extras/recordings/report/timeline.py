@@ -25,8 +25,9 @@ from gwm.extras.render.video_writer import LONGEST_PAUSE_S
 from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import ShardEntry
-from gwm.formats.masks import Inputs, MaskRow
+from gwm.formats.masks import MaskRow
 from gwm.formats.names import overlay_url
+from gwm.formats.originals import Inputs
 from gwm.formats.side_files import CLIPS, HASHED
 from gwm.inputs.kinds import Source, suffix_of
 from gwm.io import storage

@@ -10,7 +10,7 @@ from bisect import bisect_right
 from collections.abc import Container, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import compress
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -20,13 +20,20 @@ from gwm.common.torch_setup import set_up_torch
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.planning import check_size
+from gwm.extras.recordings.algorithms.cameras.views import (
+    MIN_VIEW_FRAMES,
+    THUMBNAIL_PX,
+    Thumbnail,
+    main_view,
+    thumbnail,
+)
 from gwm.extras.recordings.students.cameras import group_by_view
 from gwm.extras.recordings.students.records import serialise_student
 from gwm.extras.recordings.students.stages import CandidateFrame, Segment, SegmentGroup
+from gwm.extras.recordings.students.stored import CameraNetworks, open_camera_network, section_edges
 from gwm.formats import ownership
-from gwm.formats.camera_networks import CameraNetworks, section_edges
 from gwm.formats.dataset import Dataset
-from gwm.formats.model import Model, open_camera_network, write_segmenter
+from gwm.formats.model import Model, write_segmenter
 from gwm.formats.side_files import SideFiles, StudentRecord
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
@@ -37,12 +44,10 @@ from gwm.media.sizes import small_size
 from gwm.media.video import probe
 from gwm.resume.units import InputVideo
 from gwm.roi import RegionsOfInterest
-from gwm_model.extras.cameras.views import MIN_VIEW_FRAMES, THUMBNAIL_PX, Thumbnail, main_view, thumbnail
 from gwm_model.images import anchor_positions, decode_image, encode_image
 
 if TYPE_CHECKING:  # it imports torch, which the stages around the network do without
-    from gwm_model.extras.cameras.predictor import CameraPredictor
-    from gwm_model.extras.cameras.training import TrainingResult
+    from gwm.extras.recordings.algorithms.cameras.training import TrainingResult
 
 SECTION_FRAMES = 512
 """A student is validated at least once for this many frames."""
@@ -207,9 +212,9 @@ class PseudoLabelTeacher:
         self, group: SegmentGroup, frames: Sequence[CandidateFrame], sections: list[SectionKey]
     ) -> "TrainingResult":
         """Trains a student on a group's candidates. The result numbers the sections by their index in `sections`."""
-        from gwm_model.extras.cameras.pseudo_label_training import train_student
-        from gwm_model.extras.cameras.teacher import Footage
-        from gwm_model.extras.cameras.training import TrainingResult
+        from gwm.extras.recordings.algorithms.cameras.pseudo_label_training import train_student
+        from gwm.extras.recordings.algorithms.cameras.teacher import Footage
+        from gwm.extras.recordings.algorithms.cameras.training import TrainingResult
 
         if (
             not sections or self._segmenter.general_probe() is None
@@ -229,7 +234,7 @@ class PseudoLabelTeacher:
         earlier = None
         if group.earlier_student:
             url = self._stored.weights_url(group.earlier_student)
-            earlier = cast("CameraPredictor", open_camera_network(url)).student
+            earlier = open_camera_network(url).student
 
         def show_progress(done: float) -> None:
             Progress.within_unit(done + DECODING_PROGRESS_SHARE * (1 - done), group.name)
@@ -240,7 +245,7 @@ class PseudoLabelTeacher:
         """Writes a student, and any examples for the fallback model. Returns its name, or "" if there is none."""
         from safetensors.torch import save
 
-        from gwm_model.extras.cameras.fallback_model import stack_examples
+        from gwm.extras.recordings.algorithms.cameras.fallback_model import stack_examples
 
         if result.student is None:
             return ""

@@ -10,9 +10,9 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import numpy as np
 
+from gwm.extras.recordings.algorithms.cameras.views import SAME_VIEW_DISTANCE, Thumbnail, view_distance
 from gwm.extras.recordings.students.stages import Segment, SegmentGroup
 from gwm.formats.side_files import StudentRecord
-from gwm_model.extras.cameras.views import SAME_VIEW_DISTANCE, Thumbnail, view_distance
 
 MAX_GROUP_FRAMES = 24_576
 """One student is trained for at most about this many frames. More groups train in parallel, and follow the daylight."""

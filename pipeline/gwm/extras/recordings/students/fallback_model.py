@@ -6,14 +6,14 @@ from typing import cast
 import torch
 from safetensors.torch import load
 
+from gwm.adaptation.plan import LearningPlan
+from gwm.adaptation.steps import Learned
 from gwm.common.console import Progress
 from gwm.engine.run import Run
-from gwm.extras.adapt.plan import LearningPlan
-from gwm.extras.adapt.steps import Learned
+from gwm.extras.recordings.algorithms.cameras.fallback_model import fit_head, num_steps
 from gwm.formats import ownership
 from gwm.formats.model import FALLBACK_MARK, Model, fresh_segmenter
 from gwm.io import storage
-from gwm_model.extras.cameras.fallback_model import fit_head, num_steps
 from gwm_model.networks.residual_maskformer import ResidualMaskFormer
 from gwm_model.provenance import UNRECORDED
 

@@ -31,9 +31,9 @@ from gwm.extras.recordings.students.stages import (
     SegmentGroup,
     TeacherProtocol,
 )
+from gwm.extras.recordings.students.stored import CameraNetworks
 from gwm.extras.render.overlays import MAX_FRAMES
 from gwm.formats import ownership
-from gwm.formats.camera_networks import CameraNetworks
 from gwm.formats.model import Model, fresh_segmenter
 from gwm.formats.side_files import StudentRecord
 from gwm.io import storage
@@ -42,8 +42,8 @@ from gwm.resume.to_do import JobInputs
 from gwm.resume.units import InputVideo
 
 if TYPE_CHECKING:  # they import all that trains, of which a given model needs nothing
-    from gwm.extras.adapt.plan import LearningPlan
-    from gwm.extras.adapt.steps import Step
+    from gwm.adaptation.plan import LearningPlan
+    from gwm.adaptation.steps import Step
 
 MAX_VIDEOS_WITHOUT_RAY = 64
 """One process cuts this many videos into segments sooner than Ray's workers would."""
@@ -70,7 +70,7 @@ class StudentTraining:
 
         Otherwise it checks that the full training can run.
         """
-        from gwm.extras.adapt.plan import check
+        from gwm.adaptation.plan import check
         from gwm.extras.recordings.students.fallback_model import train_fallback_model
 
         work = storage.join(plan.job.output.url, "work")
@@ -89,10 +89,13 @@ class StudentTraining:
         check(plan.job, (), plan.videos)
         return None
 
-    def train(self, running: JobRun, videos: Sequence[InputVideo], *, on_motion: bool) -> None:
-        """Trains the students of a job that has its model.
+    def train(
+        self, running: JobRun, videos: Sequence[InputVideo], *, on_motion: bool, with_small_overlays: bool
+    ) -> CameraNetworks:
+        """Trains the students of a job that has its model, and returns all that its output has.
 
         With `on_motion`, camera students come first. The model is distilled for the videos that have none of those.
+        With `with_small_overlays`, camera students draw these along with the masks, unless they must wait for tracks.
         """
         job = running.job
         model = cast("Model", job.model)
@@ -105,6 +108,9 @@ class StudentTraining:
         without_student = [video for video, records in pairs if not any(record.usable for record in records)]
         if without_student and not model.needs_anchors:
             self._train_with(ModelTeacher(for_workers(job)), without_student, running)
+        may_draw = with_small_overlays and bool(videos) and not job.config.write_objects
+        draws_overlays = may_draw and _fits_small_overlays(job, videos)
+        return CameraNetworks(job.output.url, job.values, draws_overlays)
 
     def _are_final(self, records: Iterable[StudentRecord]) -> bool:
         """Tells whether a video has its records, and none of them is of a training that is tried again."""
@@ -179,7 +185,7 @@ class StudentTraining:
                 segment.write_record(reason=OUT_OF_MEMORY)
 
 
-def fits_small_overlays(job: Job[SegmentConfig], videos: Sequence[InputVideo]) -> bool:
+def _fits_small_overlays(job: Job[SegmentConfig], videos: Sequence[InputVideo]) -> bool:
     """Tells whether camera students segment so few frames of these videos that overlay videos are drawn by default."""
     records = [record for of_video in _camera_records_of(job, videos) for record in of_video]
     return sum(stop - start for record in records for start, stop in record.usable) <= MAX_FRAMES

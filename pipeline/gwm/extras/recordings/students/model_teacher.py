@@ -19,16 +19,16 @@ from gwm.common.errors import UnitError
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.planning import check_size, index_of
+from gwm.extras.recordings.algorithms.cameras.views import thumbnail
 from gwm.extras.recordings.students.records import serialise_student
 from gwm.extras.recordings.students.stages import CandidateFrame, Segment, SegmentGroup
+from gwm.extras.recordings.students.stored import CameraNetworks, distilled_input_px
 from gwm.formats import ownership
-from gwm.formats.camera_networks import CameraNetworks, distilled_input_px
 from gwm.io.listing import in_order
 from gwm.masks.plan_chunks import input_unit, numbered_unit
 from gwm.media.frames import all_frames
 from gwm.media.video import MissingFramesError
 from gwm.resume.units import InputVideo
-from gwm_model.extras.cameras.views import thumbnail
 from gwm_model.images import anchor_positions, decode_image, downscaled_size, encode_image
 
 FRAMES_PER_CANDIDATE = 8
@@ -115,7 +115,7 @@ class ModelTeacher:
 
     def _distil(self, group: SegmentGroup, frames: Sequence[CandidateFrame]) -> dict[str, Any]:
         """Trains and writes a student. Returns the fields of its record, or none if it has failed in all sections."""
-        from gwm_model.extras.cameras.distillation import distil
+        from gwm.extras.recordings.algorithms.cameras.distillation import distil
 
         finder = self._finder
         (segment,) = group.segments

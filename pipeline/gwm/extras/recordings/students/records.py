@@ -10,7 +10,7 @@ from gwm.formats.manifest import ShardEntry
 from gwm.formats.side_files import SideFiles, StudentRecord
 
 if TYPE_CHECKING:  # it imports torch, which the stages around the network do without
-    from gwm_model.extras.cameras.student import Student
+    from gwm.extras.recordings.algorithms.cameras.student import Student
 
 
 def serialise_student(student: "Student") -> bytes:

@@ -13,14 +13,14 @@ from typing import Any, NamedTuple, Protocol
 import numpy as np
 
 from gwm.engine.stage import Stage
+from gwm.extras.recordings.algorithms.cameras.views import Thumbnail
+from gwm.extras.recordings.students.stored import read_segment_record
 from gwm.formats import ownership
-from gwm.formats.camera_networks import read_segment_record
 from gwm.formats.dataset import unit_id
 from gwm.formats.side_files import StudentRecord
 from gwm.io import storage
 from gwm.media.frames import FrameList
 from gwm.resume.units import InputVideo, Timed
-from gwm_model.extras.cameras.views import Thumbnail
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

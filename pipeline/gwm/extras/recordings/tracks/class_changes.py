@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from gwm_model.extras.tracks.window import LinkSettings
+from gwm.extras.recordings.algorithms.tracks.window import LinkSettings
 
 FLICKER_S = 0.5
 """A new class must lead the former one by more frames than this time has."""

@@ -23,6 +23,7 @@ from safetensors.numpy import load, save
 from gwm.common.errors import UnitError
 from gwm.common.fingerprint import digest, flatten
 from gwm.config import TracksConfig
+from gwm.extras.recordings.algorithms.tracks.detection import DETECTION
 from gwm.extras.recordings.videos import shards_by_video
 from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
@@ -30,7 +31,6 @@ from gwm.formats.manifest import ShardEntry, content_digest, parquet_bytes
 from gwm.formats.side_files import TRACKS, list_side_files, side_url
 from gwm.inputs.kinds import Source
 from gwm.io import storage
-from gwm_model.extras.tracks.detection import DETECTION
 
 DETECTIONS_SCHEMA = pa.schema(
     {"frame_index": pa.int32(), "detections": pa.binary(), "rles": pa.list_(pa.binary())}

@@ -11,6 +11,8 @@ from itertools import chain
 import numpy as np
 import pyarrow as pa
 
+from gwm.extras.recordings.algorithms.tracks.detection import DETECTION
+from gwm.extras.recordings.algorithms.tracks.window import LinkSettings
 from gwm.extras.recordings.tracks.class_changes import (
     ClassRun,
     look_unlike,
@@ -22,8 +24,6 @@ from gwm.formats.dataset import Dataset
 from gwm.formats.masks import mask_rows
 from gwm.formats.objects import NO_TRACK, ObjectList, ObjectRecord, with_objects
 from gwm_model.detector.appearance import appearance_descriptors
-from gwm_model.extras.tracks.detection import DETECTION
-from gwm_model.extras.tracks.window import LinkSettings
 
 APPEARANCE_PIXELS = 1024
 """An object's appearance descriptor is computed from at most this many of its pixels."""

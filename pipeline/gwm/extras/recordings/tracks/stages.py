@@ -20,6 +20,9 @@ from gwm.common.torch_setup import keeping_torch_settings, set_up_torch
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.stage import Stage
+from gwm.extras.recordings.algorithms.tracks.detection import DETECTION, detect, working_size
+from gwm.extras.recordings.algorithms.tracks.singles import Survey, survey_masks
+from gwm.extras.recordings.algorithms.tracks.window import LinkSettings
 from gwm.extras.recordings.tracks.cuts import shot_starts
 from gwm.extras.recordings.tracks.files import (
     DetectionParameters,
@@ -48,9 +51,6 @@ from gwm.media.frames import FrameList, all_frames, closing_video
 from gwm.media.runs import continued, keyframes_before
 from gwm.media.video import probe
 from gwm.resume.units import Timed
-from gwm_model.extras.tracks.detection import DETECTION, detect, working_size
-from gwm_model.extras.tracks.singles import Survey, survey_masks
-from gwm_model.extras.tracks.window import LinkSettings
 from gwm_model.images import downscaled_size
 
 SURVEYED_FRAMES = 768
@@ -184,7 +184,7 @@ class TeachSeparator(_TrackingStage[VideoToTrack]):
         self, video: VideoToTrack, rows: Mapping[int, Row], survey: Survey, size_px: tuple[int, int]
     ) -> Iterator[None]:
         """Fine-tunes the separator on the video's single objects, and writes it. Each yield marks progress."""
-        from gwm_model.extras.tracks.fine_tuning import SeparatorFineTuning
+        from gwm.extras.recordings.algorithms.tracks.fine_tuning import SeparatorFineTuning
 
         tuning = SeparatorFineTuning(survey, size_px)
         frames = all_frames(video.source, sandboxed(self._limits, probe, video.source))
@@ -260,7 +260,7 @@ class DetectObjects(_TrackingStage[ConsecutiveShards]):
         parameters = DetectionParameters.read(unit.parameters_url)
         network = None
         if parameters.weights:
-            from gwm_model.extras.tracks.separator import Separator
+            from gwm.extras.recordings.algorithms.tracks.separator import Separator
 
             network = Separator.of(parameters.weights).votes
         for entry, frames, url in unit.shards:
@@ -322,7 +322,7 @@ class TrackObjects(_TrackingStage[VideoToTrack]):
 
     def _link(self, video: VideoToTrack, masks: VideoMasks, settings: LinkSettings) -> Iterator[list[int]]:
         """Returns a lazy iterator over the track IDs of each frame's detections."""
-        from gwm_model.extras.tracks.linking import link  # scipy is slow to import
+        from gwm.extras.recordings.algorithms.tracks.linking import link  # scipy is slow to import
 
         record = self._output.record
 

@@ -1,1 +1,0 @@
-"""The methods of applications. Flow, training and inference import none of them."""

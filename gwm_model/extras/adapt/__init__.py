@@ -1,1 +1,0 @@
-"""Fits linear probes to still images, with or without example masks."""

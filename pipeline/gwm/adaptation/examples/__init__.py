@@ -1,0 +1,1 @@
+"""The labelled examples of `examples=`: their files, their images, and the fitting of a model to them."""

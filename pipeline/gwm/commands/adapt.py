@@ -1,0 +1,46 @@
+"""Runs `gwm adapt`, which trains a segmenter on photographs or videos. `adaptation/steps.py` describes how.
+
+<output>/segmenter.json, segmenter.safetensors   the segmenter
+<output>/report.html                             some masks, before and after
+<output>/work                                    the videos' flow and training state, until the run ends
+"""
+
+from typing import Any
+
+from gwm.adaptation import steps
+from gwm.adaptation.layout import ADAPTATION
+from gwm.adaptation.plan import plan_learning
+from gwm.common.console import say
+from gwm.config import AdaptConfig
+from gwm.engine.marking import marks_output
+from gwm.engine.run import SharedOptions, open_run
+from gwm.formats import ownership
+from gwm.formats.model import Model
+from gwm.formats.validation import read_validation
+from gwm.tracking.mlflow_logger import reopened, store_model
+
+
+@marks_output
+def adapt(config: AdaptConfig) -> dict[str, Any]:
+    """Trains a segmenter on `images` and returns the summary. A rerun leaves a finished model unchanged."""
+    if config.classes and not config.examples:
+        say("gwm: classes has no effect without examples=.")
+    ownership.check_output(config.output, ADAPTATION)
+    plan = plan_learning(config)
+    job = plan.job
+    if plan.is_finished:
+        # A run that was killed at its very end may have left temporary files.
+        ownership.delete_temporary_files(job.output.url, ADAPTATION)
+        units = {"done": 0, "skipped": 1, "quarantined": 0}
+        summary = {"command": "adapt", "output": job.output.url, "units": units, "seconds": {"total": 0.0}}
+        validation = read_validation(job.output.url)
+        with reopened(job) as logger:
+            model, warning = Model.open(job.output.url, has_served=True), validation.get("warning", "")
+            stored = store_model(logger, model, job.config.tracking, 0, is_new=False, warning=warning)
+            logger.log_result(summary | validation)
+        return summary | validation | stored
+
+    with open_run(job, SharedOptions.of(config, job), plan.workload) as run:
+        _, summary = steps.learn(run, plan)
+        run.logger.log_result(summary)
+        return summary

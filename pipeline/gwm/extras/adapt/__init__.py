@@ -1,1 +1,0 @@
-"""Trains a model on the user's own inputs, in steps that each take a model and return one (`steps.py`)."""
