@@ -25,7 +25,7 @@ T = TypeVar("T")
 Range = tuple[float, float]
 """The limits of a uniform random value."""
 CutoutsByVideo = Sequence[Sequence[PastedObject]]
-"""Cut-outs in groups, each of which is drawn from equally often."""
+"""Cut-outs in groups, such as those of one video."""
 
 NUMBERS_PER_QUARTER = 1000
 """The objects in each quarter of a mosaic are numbered from another multiple of this."""
@@ -96,9 +96,9 @@ class PasteSettings:
     """A neighbour is tall if its width is at most this share of its height."""
     tall_spread: float = 0.3
     """Tall objects stand side by side, so their vertical distance is reduced to this share."""
-    max_stretch: float = 1.5
+    max_stretch: float = 2.0
     """Cut-outs are stretched and tilted, or the head would divide objects of other shapes into several."""
-    tilt_degrees: float = 8.0
+    tilt_degrees: float = 18.0
     """The standard deviation of the tilt."""
     min_side_px: int = 6
     brightness: Range = (0.8, 1.2)
@@ -168,6 +168,13 @@ def random_factor(largest: float, random: Generator) -> float:
 
 def _one_of(items: Sequence[T], random: Generator) -> T:
     return items[int(random.integers(len(items)))]
+
+
+def _one_cutout(cutouts: CutoutsByVideo, random: Generator) -> PastedObject:
+    """Draws a cut-out. A group counts by the root of its size, so neither a crowd nor a single object prevails."""
+    weights = np.sqrt([len(group) for group in cutouts])
+    group = cutouts[random.choice(len(cutouts), p=weights / weights.sum())]
+    return _one_of(group, random)
 
 
 def _mosaic(frames: Sequence[LabelledImage], random: Generator) -> LabelledImage:
@@ -259,14 +266,14 @@ def _paste_several(
     if not cutouts:
         return canvas
     for _ in range(random.integers(PASTING.max_decoys + 1)):
-        shape = _one_of(_one_of(cutouts, random), random).mask
+        shape = _one_cutout(cutouts, random).mask
         decoy = _decoy(shape, _one_of(scenery, random), random)
         if decoy is not None:
             placement = _placement(canvas, decoy, max_scale, random, is_object=False)
             _paste(canvas, decoy, placement, 0, random)
     boxes = [*canvas.boxes]
     for _ in range(random.integers(PASTING.min_objects, PASTING.max_objects + 1)):
-        cutout = _one_of(_one_of(cutouts, random), random)
+        cutout = _one_cutout(cutouts, random)
         placement = _placement(canvas, cutout, max_scale, random, is_object=True)
         number = len(boxes) + 1
         boxes.append(_paste(canvas, cutout, placement, number, random))

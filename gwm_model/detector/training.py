@@ -32,12 +32,13 @@ from gwm_model.networks.prototypes import fit_prototypes
 class HeadTrainingSettings:
     """The tuned values of the head's training."""
 
-    learning_rate: float = 3e-3
+    learning_rate: float = 6e-3
     warmup_share: float = 0.1
     """The learning rate rises during this first share of the steps."""
     decay_share: float = 0.7
     """It falls to zero during this last share."""
-    weight_decay: float = 0.05
+    weight_decay: float = 0.5
+    """With a weaker decay, the head learns its few objects by heart, and finds fewer in new scenes."""
     max_gradient_norm: float = 2.0
     channel_dropout: float = 0.2
     """The share of the backbone's channels that are dropped in each sample."""
