@@ -33,7 +33,6 @@ def two_speeds(seed: int) -> scenes.Scene:
 
 
 @pytest.mark.slow
-@pytest.mark.xfail(reason="The slower object of one scene is missed, so the mean J is 77.", strict=False)
 @pytest.mark.usefixtures("without_ray", "dinov2_weights")
 def test_an_object_a_tenth_as_fast_as_another_is_learned_in_its_own_region(
     tmp_path: Path, test_data: Path, monkeypatch: pytest.MonkeyPatch
@@ -67,4 +66,8 @@ def test_an_object_a_tenth_as_fast_as_another_is_learned_in_its_own_region(
         f"The slower object has J {100 * np.mean(slow_js):.1f}, and its own region in {sum(have_own_regions)} scenes."
     )
     assert sum(have_own_regions) > NUM_SCENES / 2
-    assert np.mean(slow_js) > 0.8
+    assert np.median(slow_js) > 0.8
+    if np.mean(slow_js) <= 0.8:
+        pytest.xfail(
+            "The labeller misses a slow object that is half hidden in a corner, so the mean J is 77."
+        )
