@@ -97,7 +97,8 @@ def plan_learning(
     """
     given = inputs_of(config) if sources is None else filterfalse(is_repeat, sources)
     first = [*islice(given, READ_AT_ONCE)]
-    masks, objects = labels = labels or read_examples(config)
+    labels = labels or read_examples(config)
+    masks, objects = labels.masks, labels.objects
     if objects:
         flush_denormals()  # before a model is loaded, which starts torch's threads
     job, objective = open_job(config, labels.digest, first)

@@ -1,29 +1,25 @@
-"""Draws the foreground masks of annotation files: COCO JSON, LabelMe JSON and YOLO polygons.
+"""Reads annotation files as one foreground mask for each image: COCO JSON, LabelMe JSON and YOLO polygons.
 
-`truth/` reads the same files as objects, but fills LabelMe's shapes differently and drops its points and lines. Outputs
-store these masks or their digest, so a rerun must draw the same pixels.
+`truth/` reads the same files as separate objects. Both get their pixels from `drawing.py`.
 """
 
-import io
-import math
 import posixpath
 import re
 from collections import defaultdict
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Hashable, Sequence
 from functools import cache
+from itertools import groupby
 from typing import Any, Literal, NamedTuple
 
 import numpy as np
-import PIL.Image
-import PIL.ImageDraw
-from pycocotools import mask as coco
 
 from gwm.common.errors import UnitError
 from gwm.common.limits import MAX_EXAMPLES, MAX_JSON_LABELS_BYTES, MAX_TEXT_LABELS_BYTES
-from gwm.formats.rle import decode_mask, encode_mask
+from gwm.formats.rle import encode_mask
 from gwm.io import storage
+from gwm.labels.drawing import filled, mask_of_png, mask_of_runs, points_of
 from gwm.labels.label_files.coco import CocoAnnotation, CocoFile, CocoImage, Polygons, Runs, packed
-from gwm.labels.label_files.entries import LabelError, check_num_objects, errors_of, label_name
+from gwm.labels.label_files.entries import check_num_objects, errors_of, label_name
 from gwm.labels.label_files.labelme import (
     BACKGROUND_LABEL,
     IGNORE_LABEL,
@@ -39,10 +35,6 @@ ANNOTATED = re.compile(r'"(?:annotations|shapes)"\s*:\s*\[')
 """Matches the key that identifies a JSON file as COCO or LabelMe annotations."""
 YOLO_SIZE_PX = (1024, 1024)
 """The size at which YOLO polygons are rasterised. Their coordinates are normalised, so any size works."""
-LINE_WIDTH_PX = 10
-"""The width with which LabelMe's own export draws lines."""
-POINT_RADIUS_PX = 5
-"""The radius with which LabelMe's own export draws points."""
 ONLY_A_BOX = "has a box without a mask: draw polygons or masks"
 
 Fit = Literal["same", "label_studio", "stretch", "corner"]
@@ -70,6 +62,7 @@ class ExampleMask(NamedTuple):
     """Where an annotation says that its image is. There need not be such a file."""
     as_spelled: "ExampleMask | None" = None
     """The mask of `ImageObjects.as_spelled`, which stands for this one in digests."""
+    is_of_labelme: bool = False
 
 
 def read_annotations(url: str, folder: str | None = None) -> list[ExampleMask]:
@@ -169,79 +162,33 @@ def _of_image(image: CocoImage, shapes: Sequence[Polygons | Runs], name: str, fi
     return ExampleMask(name, size, encode_mask(mask), is_annotation=True, fit=fit)
 
 
-def points_of(polygon: Sequence[float]) -> np.ndarray:
-    """Returns a polygon's corners [N, 2]. Raises LabelError if its last corner lacks y."""
-    if len(polygon) % 2:
-        raise LabelError(
-            f"the polygon that begins at {polygon[0]:g}, {polygon[1]:g} needs x and y of each corner, but has an odd "
-            "count of numbers"
-        )
-    return np.reshape(polygon, (-1, 2))
-
-
-def mask_of_runs(runs: Mapping[str, Any], size: Size, owner: str) -> Mask:
-    """Decodes the run lengths of an image or object, which messages call `owner`. LabelError for another size."""
-    height_px, width_px = runs["size"]
-    if (height_px, width_px) != size:
-        raise LabelError(
-            f"{owner} has a mask of {width_px} x {height_px} pixels, but the image has {size[1]} x {size[0]}"
-        )
-    return decode_mask(runs["counts"], *size)
-
-
-def mask_of_png(png: bytes, corner: Sequence[float], size: Size) -> Mask:
-    """Returns a mask of this size with LabelMe's PNG of an object at its top left corner."""
-    canvas = PIL.Image.new("1", size[::-1])
-    _draw_png(PIL.ImageDraw.Draw(canvas), png, corner, colour=1)
-    return np.array(canvas, np.uint8) > 0
-
-
 def _from_labelme(file: LabelMeFile, shapes: Sequence[LabelMeShape], path: str) -> ExampleMask:
-    """Draws these shapes of a file into one mask, in order, as LabelMe's own export does."""
+    """Draws these shapes of a file into one mask, in order. Those of the background erase what lies below them."""
     drawn = [shape for shape in shapes if shape.label != IGNORE_LABEL]
     size = file.size_px
     fit: Fit = "same"
-    if size is None:  # a circle reaches twice as far as its points, at most
-        size, fit = _extent([2 * np.array(shape.points()) + LINE_WIDTH_PX for shape in drawn]), "corner"
-    canvas = PIL.Image.new("1", size[::-1])
-    for shape in drawn:
-        _draw(PIL.ImageDraw.Draw(canvas), shape, colour=int(shape.label != BACKGROUND_LABEL))
-    mask = np.array(canvas)
+    if size is None:
+        size, fit = _extent([points_of(part) for shape in drawn for part in shape.polygons()]), "corner"
+    mask = np.zeros(size, np.bool_)
+    for is_background, in_a_row in groupby(drawn, lambda shape: shape.label == BACKGROUND_LABEL):
+        mask[_covered([*in_a_row], size)] = not is_background
     name = _beside(path, file.image_path.replace("\\", "/"))
     own, suffix = posixpath.splitext(path)[0], posixpath.splitext(name)[1]
     if posixpath.basename(name) != posixpath.basename(own) + suffix:  # both files were renamed
         name = own
     is_used = bool(mask.any() or not shapes)
-    return ExampleMask(name, size, encode_mask(mask), is_annotation=True, fit=fit, is_used=is_used)
+    return ExampleMask(
+        name, size, encode_mask(mask), is_annotation=True, fit=fit, is_used=is_used, is_of_labelme=True
+    )
 
 
-def _draw(draw: PIL.ImageDraw.ImageDraw, shape: LabelMeShape, colour: int) -> None:
-    points = shape.points()
-    match shape.kind:
-        case "mask":
-            _draw_png(draw, shape.png(), np.min(points, axis=0), colour)
-        case "rectangle":
-            draw.rectangle([*np.min(points, axis=0), *np.max(points, axis=0)], colour)
-        case "circle":
-            (x, y), radius = points[0], math.dist(*points)
-            draw.ellipse((x - radius, y - radius, x + radius, y + radius), colour)
-        case "line" | "linestrip" if points:
-            draw.line(points, colour, LINE_WIDTH_PX, "curve")
-        case "point" | "points":
-            for point in points:
-                draw.ellipse([*np.subtract(point, POINT_RADIUS_PX), *np.add(point, POINT_RADIUS_PX)], colour)
-        case _ if len(points) > 2:  # a polygon, or the corners of a turned rectangle
-            draw.polygon(points, colour, colour)
-
-
-def _draw_png(draw: PIL.ImageDraw.ImageDraw, png: bytes, corner: Sequence[float], colour: int) -> None:
-    left, top = int(corner[0]), int(corner[1])
-    try:
-        with PIL.Image.open(io.BytesIO(png)) as picture:
-            inside = np.atleast_3d(np.asarray(picture))[..., 0] > 0
-    except (OSError, SyntaxError, ValueError, PIL.Image.DecompressionBombError) as error:
-        raise LabelError(f"the shape at {left}, {top} has a damaged PNG in 'mask'") from error
-    draw.bitmap((left, top), PIL.Image.fromarray(inside), colour)
+def _covered(shapes: Sequence[LabelMeShape], size: Size) -> Mask:
+    """Returns the union of some of LabelMe's shapes."""
+    mask = filled([part for shape in shapes if shape.kind != "mask" for part in shape.polygons()], size)
+    for shape in shapes:
+        if shape.kind == "mask":
+            mask |= mask_of_png(shape.png(), np.min(shape.points(), axis=0), size)
+    return mask
 
 
 def _from_yolo(text: str, path: str) -> ExampleMask:
@@ -266,16 +213,6 @@ def _extent(outlines: Sequence[Any]) -> Size:
     """Returns a height and width that contain all points of the outlines."""
     width_px, height_px = np.max([(0, 0), *(point for points in outlines for point in points)], axis=0)
     return int(height_px) + 2, int(width_px) + 2
-
-
-def filled(polygons: Sequence[Sequence[float]], size: Size) -> Mask:
-    """Returns the union of polygons as a mask of this size."""
-    if not polygons:
-        return np.zeros(size, np.bool_)
-    runs = coco.frPyObjects(polygons, *size)
-    while len(runs) > 1:  # in pairs, since merging one after another takes quadratic time
-        runs = [coco.merge(runs[first : first + 2]) for first in range(0, len(runs), 2)]
-    return decode_mask(runs[0]["counts"], *size)
 
 
 @cache  # a file may list every frame of a long video

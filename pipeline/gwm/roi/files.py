@@ -24,7 +24,7 @@ from gwm.labels.annotations import ExampleMask, read_annotations, read_by_label
 from gwm.labels.label_files import entries
 from gwm.labels.label_files.reading import read_text
 from gwm.media.images import read_original
-from gwm.roi.shapes import Roi
+from gwm.roi.shapes import LABELME, Roi
 
 EVERY_INPUT = ""
 SUFFIXES = IMAGE_SUFFIXES | {".json", ".txt"}
@@ -201,8 +201,12 @@ def _outlined(masks: Sequence[ExampleMask], name: str) -> Roi:
     pixels = decode_mask(mask.rle, *mask.size_px)
     if not (pixels[2:].any() or pixels[:, 2:].any()):  # fractions would mark the first pixel
         raise UnitError(f"{name} marks nothing: its corners must be in pixels, and within its image")
-    region = {"size": [*mask.size_px], "counts": mask.rle.decode()}
-    return region | ({"units": "pixels"} if mask.fit == "corner" else {})
+    region: dict[str, object] = {"size": [*mask.size_px], "counts": mask.rle.decode()}
+    if mask.fit == "corner":
+        region["units"] = "pixels"
+    if mask.is_of_labelme:
+        region["tool"] = LABELME
+    return region
 
 
 def _of_image(url: str) -> tuple[Roi, bool]:

@@ -10,13 +10,14 @@ import numpy as np
 
 from gwm.common.limits import MAX_REGION_OUTLINE_PX
 from gwm.formats.rle import decode_mask
-from gwm.labels.annotations import filled
+from gwm.labels.drawing import filled
 from gwm.media.ffmpeg.index import Look
 from gwm.media.images import Mask
 
 Roi = Mapping[str, Any]
 """A region of interest: `counts` (COCO RLE) or `polygons`. With the `size` of the image it was drawn on, it is scaled
-to each frame unless `units` is `pixels`. Polygons without a size are in pixels unless `units` is `fractions`."""
+to each frame unless `units` is `pixels`. Polygons without a size are in pixels unless `units` is `fractions`.
+`tool` marks those of LabelMe, whose edges earlier versions drew differently."""
 Size = tuple[int, int]
 
 SLACK = 0.03
@@ -24,6 +25,9 @@ SLACK = 0.03
 PERCENT_SIDE_PX = 200
 """In a frame with a longer side than this, coordinates that all stay within 100 were probably meant as percent."""
 MOST_TYPED_CORNERS = 100
+LABELME = "labelme"
+REDRAWN_EDGE_SHARE = 0.01
+"""Earlier versions drew LabelMe's edges at most two pixels and this share of the image's longer side elsewhere."""
 STATE_SIZE = (
     "if it was drawn at another size, put that size before its corners, as in 1920x1080:10,20,300,200"
 )
@@ -47,6 +51,19 @@ def drawn(region: Roi, size_px: Size) -> Mask:
     return np.asarray(
         cv2.resize(pixels.view(np.uint8), size_px[::-1], interpolation=cv2.INTER_NEAREST_EXACT) > 0
     )
+
+
+def is_redrawn(stored: Roi, given: Roi) -> bool:
+    """Whether a region of LabelMe is the one that an earlier version has stored, apart from its edges."""
+    if given.get("tool") != LABELME or stored.keys() != given.keys() - {"tool"}:
+        return False
+    if stored["size"] != given["size"] and not is_in_pixels(given):
+        return False
+    size_px = max(stored["size"][0], given["size"][0]), max(stored["size"][1], given["size"][1])
+    before, now = (drawn(region, size_px).view(np.uint8) for region in (stored, given))
+    reach_px = 2 + round(REDRAWN_EDGE_SHARE * max(size_px))
+    square = np.ones((2 * reach_px + 1,) * 2, np.uint8)
+    return bool((now <= cv2.dilate(before, square)).all() and (before <= cv2.dilate(now, square)).all())
 
 
 def is_in_pixels(region: Roi) -> bool:

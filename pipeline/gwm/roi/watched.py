@@ -28,7 +28,7 @@ from gwm.media.images import Mask
 from gwm.media.video import size_and_look
 from gwm.roi import files
 from gwm.roi.files import EVERY_INPUT, key_for, keys_of
-from gwm.roi.shapes import STATE_SIZE, Misfit, Roi, Size, drawn, is_in_pixels, misfits
+from gwm.roi.shapes import STATE_SIZE, Misfit, Roi, Size, drawn, is_in_pixels, is_redrawn, misfits
 from gwm_model.images import anchor_positions
 
 FILE = "regions.json"
@@ -63,15 +63,21 @@ class RegionsOfInterest:
             output.url, FILE, json.dumps(self._by_option).encode()
         ):
             return
-        if (before := RegionsOfInterest.of(output))._by_option != self._by_option:
+        before = RegionsOfInterest.of(output)
+        stored = before._by_option
+        regions = {
+            option: _as_stored(stored.get(option, {}), given) for option, given in self._by_option.items()
+        }
+        if stored != regions:
+            now = RegionsOfInterest(regions)
             done = sorted({EVERY_INPUT, *(entry.source for entry in output.table())})
-            if changed := [name for name in done if before._of_input(name) != self._of_input(name)]:
+            if changed := [name for name in done if before._of_input(name) != now._of_input(name)]:
                 raise GwmError(
                     f"{output.url} was made with another decode.roi or "
                     f"decode.ignore{changed[0] and f' for {changed[0]}'}: choose another output, or use the original "
                     "regions."
                 )
-            ownership.write_json(output.url, FILE, self._by_option)
+            ownership.write_json(output.url, FILE, regions)
 
     def watched(
         self, name: str, source_px: tuple[int, int], size_px: tuple[int, int] | None = None
@@ -196,6 +202,14 @@ class RegionsOfInterest:
     def _of_input(self, name: str) -> list[Roi | None]:
         every = (self._by_option.get(option, {}) for option in OPTIONS)
         return [regions.get(key_for(name, regions)) for regions in every]
+
+
+def _as_stored(stored: Mapping[str, Roi], given: Mapping[str, Roi]) -> dict[str, Roi]:
+    """Returns the given regions, but with the stored pixels of those that an earlier version has drawn."""
+    return {
+        key: stored[key] if is_redrawn(stored.get(key, {}), region) else region
+        for key, region in given.items()
+    }
 
 
 def _some(names: Sequence[str]) -> str:

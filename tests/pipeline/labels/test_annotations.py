@@ -8,10 +8,17 @@ import numpy as np
 import PIL.Image
 import pytest
 
-from gwm.adaptation.examples.files import examples_digest, read_example_masks
+from gwm.adaptation.examples.files import examples_digest, read_example_masks, read_examples
 from gwm.common.errors import GwmError
+from gwm.config import AdaptConfig
+from gwm.formats.dataset import Dataset
+from gwm.formats.rle import encode_mask
 from gwm.io import storage
+from gwm.labels.truth.datasets import read_object_truth
+from gwm.labels.truth.objects import object_mask
 from gwm.media.images import Mask
+from gwm.roi import shapes as regions
+from gwm.roi.files import read_regions
 from tests.helpers.annotated_images import (
     CORNERS,
     HASH,
@@ -37,9 +44,9 @@ NOTHING = np.zeros_like(BOX)
         ([{"shape_type": "rectangle", "points": [[71, 47], [16, 8]]}], BOX),
         ([POLYGON | {"shape_type": "oriented_rectangle"}], BOX),
         ([{"shape_type": "circle", "points": [[60, 50], [84, 68]]}], np.hypot(X - 60, Y - 50) <= 30),
-        ([{"shape_type": "line", "points": [[0, 50], [127, 50]]}], (Y > 45) & (Y <= 55)),
-        ([{"shape_type": "linestrip", "points": [[0, 50], [60, 50], [127, 50]]}], (Y > 45) & (Y <= 55)),
-        ([{"shape_type": "point", "points": [[60, 50]]}], np.hypot(X - 60, Y - 50) <= 5.5),
+        ([{"shape_type": "line", "points": [[0, 50], [127, 50]]}], (Y >= 45) & (Y < 55)),
+        ([{"shape_type": "linestrip", "points": [[0, 50], [60, 50], [127, 50]]}], (Y >= 45) & (Y < 55)),
+        ([{"shape_type": "point", "points": [[60, 50]]}], np.hypot(X - 59.5, Y - 49.5) <= 5),
         ([{"shape_type": "mask", "points": [[16, 8], [71, 47]], "mask": PATCH}], BOX & (X - 16 <= Y - 8)),
         (
             [
@@ -54,6 +61,54 @@ NOTHING = np.zeros_like(BOX)
 def test_labelme_beside_its_photographs(shapes: list[Any], true: Mask, tmp_path: Path) -> None:
     write(tmp_path, {"a.jpg": photograph(), "a.json": labelme_file(*shapes), "unlabelled.jpg": photograph(1)})
     assert_examples(tmp_path, tmp_path, {"a.jpg": true})
+
+
+@pytest.mark.parametrize(
+    "shape",
+    [
+        {"points": [[16.3, 8], [72, 20.6], [50, 48], [20, 40]]},
+        {"shape_type": "circle", "points": [[60, 50], [84, 68]]},
+        {"shape_type": "rectangle", "points": [[71, 47], [16, 8]]},
+        {"shape_type": "mask", "points": [[16, 8], [71, 47]], "mask": PATCH},
+    ],
+)
+def test_a_shape_has_the_same_pixels_as_an_example_a_region_and_a_true_object(
+    shape: dict[str, Any], tmp_path: Path
+) -> None:
+    file = str(write(tmp_path, {"a.json": labelme_file(shape)}) / "a.json")
+    (true,) = read_object_truth(file).images[0].objects
+    pixels = object_mask(true, BOX.shape)
+    assert pixels.any()
+    assert [mask.rle for mask in read_example_masks(file, LIMITS)] == [encode_mask(pixels)]
+    assert np.array_equal(regions.drawn(read_regions(file, LIMITS)["a"], BOX.shape), pixels)
+
+
+def test_an_outline_has_the_same_pixels_in_labelme_and_in_coco(tmp_path: Path) -> None:
+    write(tmp_path, {"a.json": labelme_file(POLYGON), "coco.json": coco_file({"a.jpg": CORNERS})})
+    for name in ("a.json", "coco.json"):
+        assert [mask.rle for mask in read_example_masks(str(tmp_path / name), LIMITS)] == [encode_mask(BOX)]
+
+
+def test_an_earlier_output_goes_on_with_its_labelme_examples(tmp_path: Path, capfd) -> None:
+    examples = str(write(tmp_path / "labels", {"a.json": labelme_file(POLYGON)}))
+    earlier = (
+        "d469771359da591c4302e7a51d1387d364dd86749ff96df7cbf031b7e2d1cc64"  # as ae297cf5 has recorded these
+    )
+
+    def digest_for(output: str, recorded: dict[str, str]) -> str | None:
+        Dataset.open(str(tmp_path / output), kind="model", values=recorded)
+        return read_examples(
+            AdaptConfig(images="in", output=str(tmp_path / output), examples=examples)
+        ).digest
+
+    today = digest_for("new", {})
+    assert today != earlier
+    assert digest_for("other", {"examples": "/masks", "examples_sha256": earlier}) == today
+    assert "an earlier version" not in capfd.readouterr().err
+    assert digest_for("old", {"examples": examples, "examples_sha256": earlier}) == earlier
+    assert "an earlier version" in capfd.readouterr().err
+    write(tmp_path / "labels", {"b.json": labelme_file(POLYGON, name="b.jpg")})
+    assert digest_for("changed", {"examples": examples, "examples_sha256": str(today)}) != today
 
 
 def test_labelme_of_drawings_of_renamed_files_and_in_a_folder_of_its_own(tmp_path: Path) -> None:

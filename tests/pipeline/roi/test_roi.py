@@ -12,6 +12,8 @@ from gwm.common.console import say_once
 from gwm.common.errors import GwmError
 from gwm.config import DecodeLimits, FrameSelection
 from gwm.extras.recordings.zones import Zones
+from gwm.formats.dataset import Dataset
+from gwm.formats.rle import encode_mask
 from gwm.inputs.kinds import Source
 from gwm.media.ffmpeg.index import Look
 from gwm.roi import RegionsOfInterest
@@ -131,6 +133,24 @@ def test_doubts_about_several_inputs_and_options(capsys):
 def test_frames_that_are_not_shown_as_they_are_stored(look, cause):
     (misfit,) = misfits({"polygons": [[0, 0, 200, 0, 200, 100]]}, SIZE, look)
     assert cause in misfit.reason
+
+
+@pytest.mark.parametrize("size", [SIZE, (None, None)])
+def test_an_earlier_output_goes_on_with_the_edges_that_it_has_stored_of_a_labelme_region(size):
+    """Earlier versions drew a rectangle with its right and bottom edge, and a file without a size on a larger image."""
+    earlier = np.zeros(SIZE if all(size) else (212, 412), np.bool_)
+    earlier[20:101, 50:201] = True
+    region = {"size": [*earlier.shape], "counts": encode_mask(earlier).decode()}
+    stored = {"roi": {"": region if all(size) else region | {"units": "pixels"}}, "ignore": {}}
+    output = Dataset.open(str(Path("out").absolute()), kind="masks", values={"regions": True})
+    write("out/regions.json", json.dumps(stored))
+
+    labelme("door.json", size, a=[[50, 20], [200, 100]])
+    RegionsOfInterest.given(FrameSelection(roi="door.json")).keep_in(output)
+    assert json.loads(Path("out/regions.json").read_text()) == stored
+    labelme("door.json", size, a=[[50, 20], [220, 100]])
+    with pytest.raises(GwmError, match=r"another decode\.roi"):
+        RegionsOfInterest.given(FrameSelection(roi="door.json")).keep_in(output)
 
 
 def test_zones_are_named_by_labels_or_files():

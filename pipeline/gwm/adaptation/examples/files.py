@@ -16,7 +16,7 @@ from gwm.common.errors import GwmError, UnitError, as_gwm_error
 from gwm.common.limits import MAX_EXAMPLES
 from gwm.common.text import text_of
 from gwm.config import AdaptConfig, DecodeLimits, SegmentConfig
-from gwm.formats.record import read_record
+from gwm.formats.record import DatasetRecord, read_record
 from gwm.formats.rle import encode_mask
 from gwm.inputs.kinds import IMAGE_SUFFIXES, suffix_of
 from gwm.inputs.sandbox import sandboxed
@@ -38,6 +38,8 @@ NEAR_THE_END = 0.15
 """A tone counts as background or object if it is within this fraction of either end of its image's range."""
 OF_OBJECTS = "objects-"
 """The prefix of the digest of examples that train the instance head."""
+OF_LABELME = "labelme-"
+"""The prefix of the digest of LabelMe's shapes as masks. Earlier versions drew other edges, and wrote no prefix."""
 TO_KEEP_EMPTY = (
     f" If they show only background, give gwm distill keep_empty=true, with at most {MAX_EXAMPLES} examples."
 )
@@ -48,12 +50,14 @@ class ExampleLabels(NamedTuple):
 
     masks: Sequence[ExampleMask] = ()
     objects: ObjectTruth | None = None
+    earlier_digest: str | None = None
+    """The digest under which an earlier version has recorded them, if today's differs."""
 
     @property
     def digest(self) -> str | None:
         """A hash of the labels and their images' names, wherever the files are stored; None if there are no labels."""
         if self.objects is None:
-            return examples_digest(self.masks) if self.masks else None
+            return self.earlier_digest or (examples_digest(self.masks) if self.masks else None)
         images = [image.as_spelled or image for image in self.objects.images]
         named = zip(map(bare_name, self.objects.short_names()), images, strict=True)
         plain = TrueObject.as_plain_values
@@ -88,7 +92,7 @@ def read_examples(config: AdaptConfig | SegmentConfig, *, keep_empty: bool | Non
         else:
             if config.classes:
                 raise GwmError(f"The mask files of examples={spec} have no class names: leave classes= out.")
-            return ExampleLabels(masks)
+            return ExampleLabels(masks, earlier_digest=_earlier_digest(masks, spec, begun))
     truth = _labelled(truth, spec, keep_empty=keep_empty)
     if truth.has_masks and not prefers_objects:
         with as_gwm_error(UnitError, "examples"):
@@ -99,6 +103,20 @@ def read_examples(config: AdaptConfig | SegmentConfig, *, keep_empty: bool | Non
             f"examples={spec} has boxes, which teach separate objects: give gwm segment write_objects=true."
         )
     return ExampleLabels(objects=truth)
+
+
+def _earlier_digest(masks: Sequence[ExampleMask], spec: str, begun: DatasetRecord | None) -> str | None:
+    """Returns the digest that an earlier version has recorded for these LabelMe files, so that its output goes on."""
+    if begun is None or begun.text("examples") != storage.absolute(spec):
+        return None
+    recorded = begun.text("examples_sha256")
+    if not recorded or recorded.startswith(OF_LABELME) or not any(mask.is_of_labelme for mask in masks):
+        return None
+    say_once(
+        f"gwm: an earlier version began this output, so changes to examples={spec} are not noticed: to learn from "
+        "changed examples, choose another output."
+    )
+    return recorded
 
 
 def _has_only_rectangles(spec: str) -> bool:
@@ -215,7 +233,8 @@ def is_empty(mask: ExampleMask) -> bool:
 def examples_digest(masks: Sequence[ExampleMask]) -> str:
     """Returns a hash of the masks and their relative paths, which does not depend on where their folder is."""
     as_spelled = (mask.as_spelled or mask for mask in masks)
-    return hashlib.sha256(repr([tuple(mask[:3]) for mask in as_spelled]).encode()).hexdigest()
+    prefix = OF_LABELME if any(mask.is_of_labelme for mask in masks) else ""
+    return prefix + hashlib.sha256(repr([tuple(mask[:3]) for mask in as_spelled]).encode()).hexdigest()
 
 
 def _paths(folder: str) -> list[str]:

@@ -1,9 +1,13 @@
 """Parses the JSON that LabelMe and X-AnyLabeling save for each image."""
 
 import base64
+import math
 from collections.abc import Hashable
 from functools import cached_property
+from itertools import pairwise
 from typing import Any
+
+import numpy as np
 
 from gwm.labels.label_files.entries import Entry, as_key, check_num_objects, is_set
 from gwm.media.images import Size
@@ -14,7 +18,12 @@ BACKGROUND_LABEL = "_background_"
 """LabelMe's name for a region that belongs to no object."""
 BOX_SHAPES = ("rectangle", "oriented_rectangle", "rotation", "cuboid")
 """The shapes of LabelMe and X-AnyLabeling that enclose an object, and do not outline it."""
+STROKE_SHAPES = ("point", "points", "line", "linestrip")
+"""The shapes that have no area of their own."""
 PNG_SIGNATURE = b"\x89PNG"
+CORNERS_OF_A_CIRCLE = 32
+STROKE_RADIUS_PX = 5
+"""Lines and points cover all within this distance, as in LabelMe's own export."""
 
 
 def is_labelme(content: Any) -> bool:
@@ -60,6 +69,23 @@ class LabelMeShape(Entry):
             raise self.error("has no points")
         return points
 
+    def polygons(self) -> list[list[float]]:
+        """Returns the area that the shape covers, with x and y of each corner. That of a `mask` is its box."""
+        points = np.array(self.points(), np.float64).reshape(-1, 2)
+        match self.kind:
+            case "rectangle" | "mask":
+                (left, top), (right, bottom) = points.min(0).tolist(), points.max(0).tolist()
+                return [[left, top, right, top, right, bottom, left, bottom]]
+            case "circle":
+                return [_circle(points[0], math.dist(*points))]
+            case "point" | "points":
+                return [_circle(point, STROKE_RADIUS_PX) for point in points]
+            case "line" | "linestrip":
+                joints = [_circle(point, STROKE_RADIUS_PX) for point in points[1:-1]]
+                return [*(_stroke(start, end) for start, end in pairwise(points)), *joints]
+            case _:  # a polygon, or the corners of a turned rectangle
+                return [points.ravel().tolist()] if len(points) > 2 else []
+
     def png(self) -> bytes:
         """Returns the PNG of a shape of the kind `mask`. It is not decoded, which only the sandbox may do."""
         text = self.required("mask")
@@ -77,6 +103,18 @@ class LabelMeShape(Entry):
         if len(point) != 2:
             raise self.error(f"needs two numbers for each point in 'points', but one has {len(point)}")
         return point
+
+
+def _circle(centre: np.ndarray, radius_px: float) -> list[float]:
+    angles = np.linspace(0, 2 * math.pi, CORNERS_OF_A_CIRCLE, endpoint=False)
+    return [*(centre + radius_px * np.c_[np.cos(angles), np.sin(angles)]).ravel().tolist()]
+
+
+def _stroke(start: np.ndarray, end: np.ndarray) -> list[float]:
+    """Returns the rectangle around a straight piece of a line."""
+    angle = math.atan2(end[1] - start[1], end[0] - start[0])
+    across = STROKE_RADIUS_PX * np.array([-math.sin(angle), math.cos(angle)])
+    return [*np.ravel([start + across, end + across, end - across, start - across]).tolist()]
 
 
 class LabelMeFile(Entry):

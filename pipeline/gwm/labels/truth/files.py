@@ -1,6 +1,5 @@
 """Reads the objects of single label files of COCO, LabelMe, Pascal VOC and YOLO, as their writers mean them."""
 
-import math
 from collections import Counter, defaultdict
 from collections.abc import Mapping
 from typing import Any
@@ -18,6 +17,7 @@ from gwm.labels.label_files.labelme import (
     BACKGROUND_LABEL,
     BOX_SHAPES,
     IGNORE_LABEL,
+    STROKE_SHAPES,
     LabelMeFile,
     LabelMeShape,
     is_labelme,
@@ -37,7 +37,6 @@ FORMATS = (COCO, YOLO, VOC, LABELME)
 UNNAMED = "object"
 NO_AREA = 0.0, 0.0, 0.0, 0.0
 """The box of a point or a line."""
-CORNERS_OF_A_CIRCLE = 32
 
 
 def read_label_file(url: str) -> ObjectTruth:
@@ -167,12 +166,9 @@ def _labelme_box_and_shape(drawn: LabelMeShape) -> tuple[tuple[float, ...], Any]
         return box_around(points), None
     if drawn.kind == "mask":  # its second point is its last pixel
         return box_around([points.min(0), points.max(0) + 1]), drawn.png()
-    if drawn.kind == "circle":
-        angles = np.linspace(0, 2 * math.pi, CORNERS_OF_A_CIRCLE, endpoint=False)
-        points = points[0] + math.dist(*points) * np.c_[np.cos(angles), np.sin(angles)]
-    if drawn.kind in ("linestrip", "points") or len(points) < 3:
+    if drawn.kind in STROKE_SHAPES or not (polygons := drawn.polygons()):
         return NO_AREA, None
-    return box_around(points), [points.ravel().tolist()]
+    return box_around(polygons), polygons
 
 
 def _from_voc(file: VocFile) -> ObjectTruth:

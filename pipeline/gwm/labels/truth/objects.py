@@ -8,13 +8,13 @@ from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 import numpy as np
-from pycocotools import mask as coco
 
 from gwm.common.console import counted, printable
 from gwm.common.errors import GwmError, UnitError
 from gwm.common.limits import MAX_CLASSES
 from gwm.formats.rle import encode_mask
-from gwm.labels.annotations import Fit, mask_of_png, mask_of_runs, points_of
+from gwm.labels.annotations import Fit
+from gwm.labels.drawing import mask_of_png, mask_of_runs, points_of, runs_of_polygons
 from gwm.labels.label_files.entries import label_name
 from gwm.labels.truth.classes import class_key, common_spellings, with_missing_ids
 from gwm.labels.truth.pictures import orientation_of, resized_mask, upright
@@ -248,7 +248,7 @@ def object_runs(found: TrueObject, size: Size) -> dict[str, Any]:
     """Returns an object's mask, or else its box, as COCO's run lengths. LabelError if it is damaged."""
     if isinstance(found.shape, Mapping | bytes):
         return {"size": [*size], "counts": encode_mask(object_mask(found, size))}
-    return dict(coco.merge(coco.frPyObjects(found.shape or [corners_of(found.box)], *size)))
+    return runs_of_polygons(found.shape or [corners_of(found.box)], size)
 
 
 def object_mask(found: TrueObject, size: Size) -> Mask:
