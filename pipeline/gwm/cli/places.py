@@ -14,7 +14,7 @@ from gwm.common.errors import GwmError
 from gwm.common.load_config import TO_BE_GIVEN
 from gwm.formats.dataset import kind_of
 from gwm.inputs.kinds import is_web
-from gwm.inputs.patterns import is_literal_folder
+from gwm.inputs.pattern_roots import is_literal_folder
 from gwm.io import config_paths, storage
 from gwm.tracking.registered_model import PREFIX, is_named, is_registered
 

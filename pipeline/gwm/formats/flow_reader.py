@@ -32,7 +32,8 @@ from gwm.formats.manifest import ShardEntry, content_digest
 from gwm.formats.model_folder import has_model
 from gwm.formats.record import FILE, read_record
 from gwm.formats.shard_index import ShardIndex, as_names
-from gwm.inputs.patterns import folders_and_patterns, matcher
+from gwm.inputs.pattern_roots import folders_and_patterns
+from gwm.inputs.patterns import matcher
 from gwm.io import config_paths, storage
 from gwm_model.images import decode_image
 

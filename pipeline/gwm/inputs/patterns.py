@@ -1,62 +1,30 @@
-"""Patterns that name inputs: globs, and braces as WebDataset writes them, `shard-{000..099}.tar` or `{train,val}`."""
+"""Patterns that name inputs: globs, and braces as WebDataset writes them, `shard-{000..099}.tar` or `{train,val}`.
 
+This module reads only their text, and never the storage.
+"""
+
+import glob
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator, Sequence
 from functools import cache
+from itertools import product
 
 from fsspec.utils import glob_translate
 
 from gwm.common.errors import GwmError
 from gwm.common.limits import MAX_BRACE_NAMES, MAX_BRACES
-from gwm.inputs.kinds import is_web
-from gwm.io import storage
 
 BRACES = re.compile(r"\{(?:(\d{1,18})\.\.(\d{1,18})(?:\.\.([1-9]\d{0,17}))?|([^{},]*(?:,[^{},]*)+))\}")
 WILDCARD = re.compile(r"[*?\[]")
-IN_DEFAULT_OUTPUT = re.compile(r"-(flow|model|detector|masks|objects)/")
-"""Matches the path of a file in an output that gwm has named after its input."""
+SLASH_OUTSIDE_BRACES = re.compile(r"/(?![^{]*\})")
+
+Matcher = Callable[[str], bool]
+"""Tells whether a path below a pattern's folder matches."""
 
 
 def has_glob(text: str) -> bool:
     """Whether a text has a wildcard or braces."""
     return bool(WILDCARD.search(text) or BRACES.search(text))
-
-
-def split_glob(spec: str) -> tuple[str, str]:
-    """Returns the folder before the first wildcard or brace, and the pattern below it.
-
-    The name of an existing folder, such as `trips [2026]`, is taken literally, and so belongs to the folder.
-    """
-    end = len(literal_start(spec))
-    while not is_web(spec) and (slash := spec.find("/", end)) >= 0 and is_literal_folder(spec[:slash]):
-        end = slash + len(literal_start(spec[slash:]))
-    folder, separator, _ = spec[:end].rpartition("/")
-    return storage.absolute(folder or separator or "."), spec[len(folder) + len(separator) :]
-
-
-def is_literal_folder(path: str) -> bool:
-    """Whether a path with wildcards or braces names an existing folder, and so is no pattern.
-
-    A folder with nothing but default outputs does not count. That of `cams/*/day.mp4` is `cams/*/day.mp4-masks`, and
-    its folder `*` must not change what the pattern means in a rerun.
-    """
-    if not storage.is_folder(path):
-        return False
-    folder = storage.absolute(path)
-    return not all(IN_DEFAULT_OUTPUT.search(url, len(folder)) for url in storage.list_files(folder))
-
-
-def folders_and_patterns(spec: str) -> Iterator[tuple[str, str, str]]:
-    """Yields each path that the braces of `spec` name, with the folder to search and the pattern to match in it."""
-    paths = [spec]
-    if has_glob(spec) and not storage.is_folder(spec):
-        folder, pattern = split_glob(spec)
-        paths = [storage.join(folder, name) for name in expand_braces(pattern)]
-    for path in paths:
-        if has_glob(path) and not storage.is_folder(path):
-            yield path, *split_glob(path)
-        else:
-            yield path, storage.absolute(path), "**"
 
 
 def literal_start(pattern: str) -> str:
@@ -98,35 +66,50 @@ def _expanded(pattern: str) -> Iterator[str]:
         yield from _expanded(f"{pattern[: found.start()]}{middle}{pattern[found.end() :]}")
 
 
-def glob_matcher(pattern: str) -> Callable[[str], object]:
-    """Returns a function that tests a relative path against a glob pattern with `*`, `?`, `[...]` and `**`."""
-    try:
-        return re.compile(glob_translate(pattern)).fullmatch
-    except ValueError as error:
-        raise GwmError(
-            f"In the pattern {pattern}, ** must stand for whole folders, as in **/*.jpg."
-        ) from error
-
-
 @cache
-def matcher(pattern: str) -> Callable[[str], object]:
+def matcher(pattern: str) -> Matcher:
     """Returns a function that tells whether a path below the pattern's folder matches it.
 
     A name with brackets or braces also matches itself, so that `*/trips [2026]/*.mp4` finds that folder's videos.
     """
-    texts = expand_braces(pattern)
-    plain = {text for text in texts if not WILDCARD.search(text)}
-    globs = [glob_matcher(text) for text in texts if text not in plain]
-    names = {name for text in {pattern, *texts} - plain for name in text.split("/")}
-    special_names = {name for name in names if "[" in name or BRACES.search(name)}
+    globs = expand_braces(pattern)
+    as_pattern = _matcher_of(globs)
+    names = {name for text in (pattern, *filter(WILDCARD.search, globs)) for name in text.split("/")}
+    special_names = frozenset(name for name in names if "[" in name or BRACES.search(name))
+
+    @cache
+    def with_literal(literal_names: frozenset[str]) -> Matcher:
+        return _matcher_of(_globs_with_literal(pattern, literal_names))
 
     def matches(path: str) -> bool:
-        if path in plain or any(matches_glob(path) for matches_glob in globs):
+        if as_pattern(path):
             return True
-        for name in special_names.intersection(path.split("/")):
-            stand_in = name.encode(errors="replace").hex()
-            if matcher(pattern.replace(name, stand_in))(path.replace(name, stand_in)):
-                return True
-        return False
+        literal_names = special_names.intersection(path.split("/"))
+        return bool(literal_names) and with_literal(literal_names)(path)
 
     return matches
+
+
+def _globs_with_literal(pattern: str, literal_names: Container[str]) -> list[str]:
+    """Expands the braces of a pattern, in which these names stand for themselves."""
+    parts = SLASH_OUTSIDE_BRACES.split(pattern)
+    choices = [[part] if part in literal_names else expand_braces(part) for part in parts]
+    globs = []
+    for expanded in map("/".join, product(*choices)):
+        names = expanded.split("/")
+        globs.append("/".join(glob.escape(name) if name in literal_names else name for name in names))
+    return globs
+
+
+def _matcher_of(globs: Sequence[str]) -> Matcher:
+    """Returns a function that tests a path against globs with `*`, `?`, `[...]` and `**`, and against plain paths."""
+    plain = {text for text in globs if not WILDCARD.search(text)}
+    expressions = [_compiled(text) for text in globs if text not in plain]
+    return lambda path: path in plain or any(expression.fullmatch(path) for expression in expressions)
+
+
+def _compiled(text: str) -> re.Pattern[str]:
+    try:
+        return re.compile(glob_translate(text))
+    except ValueError as error:
+        raise GwmError(f"In the pattern {text}, ** must stand for whole folders, as in **/*.jpg.") from error

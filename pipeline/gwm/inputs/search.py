@@ -36,7 +36,8 @@ from gwm.inputs.kinds import (
 from gwm.inputs.layouts import ANNOTATIONS, AnnotationFolders
 from gwm.inputs.lists import ListedSources
 from gwm.inputs.metadata_files import MetadataFiles
-from gwm.inputs.patterns import BRACES, WILDCARD, expand_braces, has_glob, literal_start, matcher, split_glob
+from gwm.inputs.pattern_roots import split_glob
+from gwm.inputs.patterns import BRACES, WILDCARD, expand_braces, has_glob, literal_start, matcher
 from gwm.inputs.reach import Reach
 from gwm.inputs.recordings import RESOLUTION, in_one_resolution
 from gwm.inputs.sandbox import sandboxed

@@ -9,6 +9,7 @@ from gwm.cli.places import beside, with_keys
 from gwm.common.errors import GwmError
 from gwm.formats.dataset import Dataset
 from gwm.formats.flow_reader import _flow_datasets_in
+from gwm.inputs.patterns import matcher
 from gwm.inputs.sources import find_videos, matched_by
 from gwm.io import storage
 from tests.helpers.input_files import touch
@@ -43,6 +44,23 @@ def test_such_a_folder_is_found_behind_a_wildcard(folder: str) -> None:
     touch(Path(), f"north/{folder}/a.mp4", "north/other/b.mp4")
     for pattern in (f"*/{folder}/*.mp4", f"**/{folder}", f"{{north,south}}/{folder}/a.mp4"):
         assert names(pattern) == [f"north/{folder}/a.mp4"]
+
+
+@pytest.mark.parametrize(
+    ("pattern", "path", "is_match"),
+    [
+        ("*/[ab]/{c,d}/*.mp4", "x/[ab]/d/1.mp4", True),
+        ("*/[ab]/{c,d}/*.mp4", "x/a/{c,d}/1.mp4", True),
+        ("*/[ab]/{c,d}/*.mp4", "x/[ab]/{c,d}/1.mp4", True),
+        ("*/[ab]/{c,d}/*.mp4", "x/[ab]/e/1.mp4", False),
+        ("*/[ab]/{c,d}/*.mp4", "[ab]/c/c/1.mp4", False),
+        ("{x/[ab],y}/*.mp4", "x/[ab]/1.mp4", True),
+        ("[ab]/?[ab].mp4", "[ab]/1a.mp4", True),
+        ("[ab]/????", "[ab]/[ab]", True),
+    ],
+)
+def test_each_name_matches_as_a_pattern_or_as_itself(pattern: str, path: str, is_match: bool) -> None:
+    assert matcher(pattern)(path) is is_match
 
 
 def test_in_a_bucket_patterns_and_prefixes_may_lie_below_brackets(s3: Any) -> None:
