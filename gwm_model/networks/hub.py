@@ -3,8 +3,9 @@
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from pathlib import Path
 
-from gwm_model.config import BACKBONE_VARIABLE, MOBILENET, BackboneConfig
+from gwm_model.config import BACKBONE_VARIABLE, CONFIG_FILE, MOBILENET, WEIGHTS_FILE, BackboneConfig
 from gwm_model.errors import first_line
 from gwm_model.networks.dinov2 import SIZES, TRAINED_ON
 from gwm_model.networks.weights import LOGGER
@@ -67,6 +68,23 @@ def cached_timm_weights(repository: str) -> str | None:
 def published_mobilenet() -> str:
     """Returns the path of MobileNetV3's weights, downloading them unless cached. Raises OSError if that fails."""
     return hub_file(f"timm/{MOBILENET}", HUB_FILE, MOBILENET_REVISION)
+
+
+def fetch_segmenter(name: str, revision: str | None = None) -> Path:
+    """Downloads a segmenter from the Hugging Face hub unless it is cached; returns its folder in the cache.
+
+    ValueError if there is no such repository, or it cannot be reached and is not in the cache.
+    """
+    from huggingface_hub.errors import HFValidationError
+
+    try:
+        folder = Path(hub_file(name, CONFIG_FILE, revision or "main")).parent
+        hub_file(name, WEIGHTS_FILE, revision=folder.name)  # the folder is called like the commit
+    except (HFValidationError, OSError) as error:
+        raise ValueError(
+            f"{name} is neither a local folder nor a gwm model on the Hugging Face hub: {first_line(error)}."
+        ) from error
+    return folder
 
 
 def reach_hub(repository: str) -> None:

@@ -1,4 +1,4 @@
-"""The segmenter: one image -> logits of K regions. The only place that chooses an architecture.
+"""The segmenter: one image -> logits of K regions. `architectures.py` builds its head.
 
 On disk it is a folder with two files: `segmenter.safetensors` has all weights, the backbone's too, and `segmenter.json`
 the configuration. Nothing is pickled, so that no file can run code.
@@ -9,7 +9,7 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import Any
+from typing import NamedTuple
 
 import torch
 from jaxtyping import Float, Shaped
@@ -25,7 +25,6 @@ from gwm_model.config import (
     WEIGHTS_FILE,
     BackboneConfig,
     SegmenterConfig,
-    Supervision,
     require,
 )
 from gwm_model.cores import survive_fork
@@ -34,14 +33,16 @@ from gwm_model.detector.settings import Calibration, HeadSettings
 from gwm_model.errors import first_line
 from gwm_model.images import InputSize, scaled_size
 from gwm_model.networks.appearance import Appearance
+from gwm_model.networks.architectures import Head, OptionalParts, build_head
 from gwm_model.networks.backbone import Backbone, backbone_rests_on, load_backbone
 from gwm_model.networks.general import general_probe
-from gwm_model.networks.heads import UNET_MULTIPLE_PX, LinearProbe, MaskFormerHead, PeakedProbe, UNet, joined
-from gwm_model.networks.hub import hub_file
+from gwm_model.networks.heads import UNET_MULTIPLE_PX, LinearProbe, PeakedProbe, UNet, joined
+from gwm_model.networks.hub import fetch_segmenter
 from gwm_model.networks.object_probe import ObjectProbes
 from gwm_model.networks.reduced_head import FeatureReduction, ReducedMaskFormerHead
 from gwm_model.networks.residual_head import ResidualHead
 from gwm_model.networks.residual_maskformer import ResidualMaskFormer
+from gwm_model.networks.training_record import TrainingRecord, record_in, with_record
 from gwm_model.networks.two_region_head import TwoRegionHead
 from gwm_model.pickling import sent_by_value
 
@@ -52,32 +53,17 @@ OLD_WEIGHTS = ("backbone.network.", "head.query_decoder.project.")
 
 
 @sent_by_value
-class Segmenter(nn.Module):
+class Segmenter(nn.Module, TrainingRecord):
     """Images of any size -> float32 logits of K regions; the softmax over K gives the region probabilities."""
 
     def __init__(self, config: SegmenterConfig):
-        super().__init__()
+        nn.Module.__init__(self)
+        TrainingRecord.__init__(self)
         self.backbone: Backbone | None = None
-        self.head: UNet | MaskFormerHead | ReducedMaskFormerHead | LinearProbe | ResidualHead
         self.photo_layer: LinearProbe | None = None
         self.appearance: Appearance | None = None
         self.instance_head: InstanceHead | None = None
         """Tells objects apart. `gwm train` adds it to the default model when everything else is trained."""
-        self.class_name: str | None = None
-        """What the user's examples call the objects, if they are of one class."""
-        self.class_id: int | None = None
-        """The number of that class, if the user has chosen it among several."""
-        self.example_images: dict[str, str] = {}
-        """The names of the images to which the model was fitted as examples, by a checksum of each."""
-        self.supervision: Supervision | None = None
-        """The record of the example masks that the model has seen, if any."""
-        self.usual_border: tuple[float, ...] | None = None
-        """Each region's share of the training frames' border, which tells the background. Only a head on principal
-        components has it, and only if it was trained without pseudo-labels."""
-        self.rests_on: provenance.RestsOn = frozenset()
-        """The pretrained weights that it contains or has learned from. Whatever trains it adds to these."""
-        self.trained_on: provenance.VideoMarks = frozenset()
-        """The videos that it has trained on, also as the model that a training started from."""
         if config.architecture != "unet":
             self.backbone = load_backbone(config.backbone)
             self.rests_on = backbone_rests_on(self.backbone)
@@ -88,31 +74,12 @@ class Segmenter(nn.Module):
             config = replace(config, architecture="maskformer" if prior is None else "residual")
         sizes = config.head_sizes()
         self.config = config.with_sizes(sizes)
-        if self.backbone is None:
-            self.head = UNet(sizes.num_masks, sizes.hidden_channels)
-            return
-        channels = self.backbone.channels
-        if config.architecture == "linear":
-            self.head = LinearProbe(sum(channels))
-        elif config.architecture == "residual":
-            prior = prior or LinearProbe(
-                sum(channels)
-            )  # a saved model's weights follow, or a training fits it
-            self.head = ResidualMaskFormer(channels, sizes, prior)
-        elif sizes.reduced_channels:
-            self.head = ReducedMaskFormerHead(channels, sizes)
-            self.appearance = Appearance(sizes.reduced_channels)
-        else:
-            self.head = MaskFormerHead(
-                channels,
-                hidden=sizes.hidden_channels,
-                num_masks=sizes.num_masks,
-                num_layers=sizes.decoder_layers,
-                image_skip=config.image_skip,
-            )
-            self.appearance = Appearance(channels[self.compared_map])
-        if config.photo_layer:
-            self.photo_layer = LinearProbe(sum(self.backbone.channels)).requires_grad_(False)
+        channels = [] if self.backbone is None else self.backbone.channels
+        self.head: Head = build_head(config, channels, prior)
+        if config.architecture == "maskformer":
+            self.appearance = Appearance(sizes.reduced_channels or channels[self.compared_map])
+        if config.photo_layer and self.backbone is not None:
+            self.photo_layer = LinearProbe(sum(channels)).requires_grad_(False)
 
     @classmethod
     def from_pretrained(
@@ -287,14 +254,14 @@ class Segmenter(nn.Module):
             return self.photo_layer(features).float(), features
         return self.logits(features, images), features
 
-    def fit_head_to(self, weights: Mapping[str, Tensor]) -> None:
-        """Gives a residual head the form of these stored weights: it may have a probe, or be a `TwoRegionHead`."""
+    def fit_head_to(self, parts: OptionalParts) -> None:
+        """Gives a residual head the form of a stored one: it may have a probe, or be a `TwoRegionHead`."""
         if not isinstance(self.head, ResidualHead):
             return
-        if "head.output.1.weight" in weights:
+        if parts.two_region_head:
             self.head = TwoRegionHead(self.head.channels, self.config.head_sizes().hidden_channels)
             self.config = replace(self.config, reduced_channels=None)
-        if "head.probe.weight" in weights:
+        if parts.object_probe:
             self.head.add_probe()
 
     def forget_meaning_of_regions(self) -> None:
@@ -345,26 +312,22 @@ def save_segmenter(segmenter: Segmenter, folder: Path | str) -> None:
     config = asdict(segmenter.config)
     if config["reduced_channels"] is None:  # other models keep their bytes, by which outputs recognise them
         del config["reduced_channels"]
-    description = {"format_version": FORMAT_VERSION, "segmenter": config}
-    description[provenance.KEY] = sorted(segmenter.rests_on)
-    if segmenter.supervision is not None:
-        description["examples"] = asdict(segmenter.supervision)
+    description = with_record({"format_version": FORMAT_VERSION, "segmenter": config}, segmenter)
     if segmenter.finds_instances:
         description |= segmenter.head_settings.description()
-    if segmenter.class_name:
-        description["class_name"] = segmenter.class_name
-    if segmenter.class_id is not None:
-        description["class_id"] = segmenter.class_id
-    if segmenter.example_images:
-        description["example_images"] = segmenter.example_images
-    if segmenter.usual_border is not None:
-        description["usual_border"] = segmenter.usual_border
-    description = provenance.with_videos(description, segmenter.trained_on)
     (folder / CONFIG_FILE).write_text(json.dumps(description, indent=2, sort_keys=True) + "\n")
 
 
-def read_segmenter_config(folder: Path | str) -> SegmenterConfig:
-    """Reads the config of a saved segmenter. Raises ValueError if the folder does not hold a valid one."""
+class Description(NamedTuple):
+    """The content of segmenter.json."""
+
+    config: SegmenterConfig
+    record: TrainingRecord
+    head_settings: HeadSettings
+
+
+def read_description(folder: Path | str) -> Description:
+    """Reads a saved segmenter's segmenter.json. Raises ValueError if the folder does not hold a valid one."""
     path = Path(folder) / CONFIG_FILE
     if not path.is_file():
         raise ValueError(f"{folder} holds no segmenter: {CONFIG_FILE} is missing.")
@@ -372,48 +335,15 @@ def read_segmenter_config(folder: Path | str) -> SegmenterConfig:
         description = json.loads(path.read_text())
         require("segmenter" in description, "it has no such section; gwm.load opens every kind of model")
         values = dict({FORMAT_VERSION: description}[description["format_version"]]["segmenter"])
-        Supervision.of(description)
-        HeadSettings.from_description(description)
-        dict(description.get("example_images", {}))
-        _usual_border(description)
-        provenance.recorded_in(description)
-        provenance.videos_in(description)
         backbone = dict(values.pop("backbone"))
         backbone["blocks"] = tuple(backbone["blocks"])
-        return SegmenterConfig(**values, backbone=BackboneConfig(**backbone))
+        config = SegmenterConfig(**values, backbone=BackboneConfig(**backbone))
+        head_settings = HeadSettings.from_description(description)
+        return Description(config, record_in(description, head_settings.labels), head_settings)
     except (KeyError, TypeError, ValueError, AttributeError, RecursionError) as error:
         raise ValueError(
             f"{path} does not describe a segmenter of format {FORMAT_VERSION}: {type(error).__name__} {error}."
         ) from error
-
-
-def _usual_border(description: Mapping[str, Any]) -> tuple[float, ...] | None:
-    """Parses `usual_border` from segmenter.json, which older models lack. Raises TypeError or ValueError if damaged."""
-    if description.get("usual_border") is None:
-        return None
-    shares = tuple(map(float, description["usual_border"]))
-    is_complete = len(shares) == description["segmenter"]["num_masks"]
-    require(
-        is_complete and all(0 <= share <= 1 for share in shares), "usual_border needs a share for each region"
-    )
-    return shares
-
-
-def fetch_segmenter(name: str, revision: str | None = None) -> Path:
-    """Downloads a segmenter from the Hugging Face hub unless it is cached; returns its folder in the cache.
-
-    ValueError if there is no such repository, or it cannot be reached and is not in the cache.
-    """
-    from huggingface_hub.errors import HFValidationError
-
-    try:
-        folder = Path(hub_file(name, CONFIG_FILE, revision or "main")).parent
-        hub_file(name, WEIGHTS_FILE, revision=folder.name)  # the folder is called like the commit
-    except (HFValidationError, OSError) as error:
-        raise ValueError(
-            f"{name} is neither a local folder nor a gwm model on the Hugging Face hub: {first_line(error)}."
-        ) from error
-    return folder
 
 
 def load_segmenter(path: Path | str, device: torch.device | str = "cpu") -> Segmenter:
@@ -423,7 +353,7 @@ def load_segmenter(path: Path | str, device: torch.device | str = "cpu") -> Segm
     `input_size`.
     """
     survive_fork()
-    config = read_segmenter_config(path)
+    config, record, head_settings = read_description(path)
     try:
         weights = load_file(Path(path) / WEIGHTS_FILE)
         with torch.device("meta"):  # a size that the weights do not have claims no memory
@@ -443,15 +373,7 @@ def load_segmenter(path: Path | str, device: torch.device | str = "cpu") -> Segm
         raise ValueError(
             f"{Path(path) / WEIGHTS_FILE} does not fit {CONFIG_FILE} beside it: {first_line(error)}."
         ) from error
-    description = json.loads((Path(path) / CONFIG_FILE).read_text())
-    segmenter.supervision = Supervision.of(description)
-    segmenter.class_name = description.get("class_name")
-    segmenter.class_id = description.get("class_id")
-    segmenter.example_images = dict(description.get("example_images", {}))
-    segmenter.usual_border = _usual_border(description)
-    head_settings = HeadSettings.from_description(description)
-    segmenter.rests_on = provenance.of_segmenter(description, head_settings.labels)
-    segmenter.trained_on = provenance.videos_in(description)
+    segmenter.take_record_of(record)
     if segmenter.instance_head is not None:
         segmenter.instance_head.settings = head_settings
     return segmenter.to(device).eval()
@@ -465,29 +387,27 @@ def reconfigured(segmenter: Segmenter, config: SegmenterConfig) -> Segmenter:
         other.load_state_dict(weights)
     except RuntimeError as error:
         raise ValueError(first_line(error)) from error
-    other.supervision = segmenter.supervision
-    other.class_name = segmenter.class_name
-    other.class_id = segmenter.class_id
-    other.example_images = segmenter.example_images
-    other.usual_border = segmenter.usual_border
-    other.rests_on = segmenter.rests_on
-    other.trained_on = segmenter.trained_on
+    other.take_record_of(segmenter)
     if other.instance_head is not None:
         other.instance_head.settings = segmenter.head_settings
     return other.eval()
 
 
-def _segmenter_for(weights: dict[str, Tensor], config: SegmenterConfig) -> Segmenter:
-    """Builds a segmenter with the optional modules that these weights have; older files lack whitening and probe."""
+def _segmenter_for(weights: Mapping[str, Tensor], config: SegmenterConfig) -> Segmenter:
+    """Builds a segmenter with the optional parts that these weights have."""
+    parts = OptionalParts.among(weights)
     segmenter = Segmenter(replace(config, backbone=replace(config.backbone, weights="none")))
     segmenter.config = config
-    segmenter.fit_head_to(weights)
-    if "appearance.mean" not in weights:
+    if segmenter.backbone is None:
+        return segmenter
+    channels = segmenter.backbone.channels
+    segmenter.fit_head_to(parts)
+    if parts.peaked_probe:
+        segmenter.head = PeakedProbe(sum(channels))
+    if not parts.appearance:
         segmenter.appearance = None
-    if "instance_head.stem.weight" in weights and segmenter.backbone is not None:
-        segmenter.instance_head = InstanceHead(sum(segmenter.backbone.channels))
-        if "instance_head.prototypes" in weights:
-            segmenter.instance_head.add_prototypes(segmenter.backbone.channels[-1])
-    if "head.least_peak" in weights and segmenter.backbone is not None:
-        segmenter.head = PeakedProbe(sum(segmenter.backbone.channels))
+    if parts.instance_head:
+        segmenter.instance_head = InstanceHead(sum(channels))
+        if parts.instance_prototypes:
+            segmenter.instance_head.add_prototypes(channels[-1])
     return segmenter

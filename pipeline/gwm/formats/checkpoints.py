@@ -27,6 +27,7 @@ from gwm.formats.model_folder import has_model
 from gwm.formats.seen_videos import marks_of_training
 from gwm.io import storage
 from gwm_model.config import CONFIG_FILE, WEIGHTS_FILE, SegmenterConfig
+from gwm_model.networks.architectures import OptionalParts
 from gwm_model.networks.backbone import Backbone
 from gwm_model.networks.segmenter import Segmenter
 
@@ -122,7 +123,7 @@ def segmenter_of(output: str, checkpoint: Checkpoint) -> Segmenter:
     segmenter.trained_on |= marks_of_training(output)
     stored = load(checkpoint.content)
     weights = {name.removeprefix("weights."): stored[name] for name in stored if name.startswith("weights.")}
-    segmenter.fit_head_to(weights)
+    segmenter.fit_head_to(OptionalParts.among(weights))
     if segmenter.residual_head is not None and record.values.get("objective.pseudo_label_weight") == 0:
         segmenter.forget_meaning_of_regions()
     needed = {name for name in trained_weights(segmenter) if not name.startswith("instance_head.")}

@@ -10,7 +10,7 @@ import pytest
 from gwm.formats.instance_record import read_instance_record
 from gwm_model import load_segmenter, save_segmenter
 from gwm_model.detector.settings import Calibration, DecodingSettings, HeadSettings
-from gwm_model.networks.segmenter import read_segmenter_config
+from gwm_model.networks.segmenter import read_description
 from tests.helpers.paths import TESTS
 from tests.helpers.tiny_segmenter import tiny_segmenter
 
@@ -72,6 +72,6 @@ def test_the_description_and_the_record_of_a_model_of_043925b6_are_read() -> Non
     folder = TESTS / "released/043925b6/model"
     description = json.loads((folder / "segmenter.json").read_text())
     settings = HeadSettings.from_description(description)
-    assert read_segmenter_config(folder).architecture == "residual"
+    assert read_description(folder).config.architecture == "residual"
     assert settings.description()["calibration"] == description["calibration"]
     assert settings.labels == read_instance_record(str(folder)).labels == "components"

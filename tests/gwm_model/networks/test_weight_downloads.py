@@ -14,7 +14,7 @@ from safetensors.torch import save_file
 from gwm_model.config import BackboneConfig
 from gwm_model.networks import weights
 from gwm_model.networks.backbone import load_backbone
-from gwm_model.networks.segmenter import fetch_segmenter
+from gwm_model.networks.hub import fetch_segmenter
 from gwm_model.postprocessing.sam import QUICK_SIDE_PX, Sam, published_sam
 from tests.helpers.hub_server import COMMIT, silent_server
 

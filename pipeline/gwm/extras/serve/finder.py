@@ -58,7 +58,7 @@ from gwm_model.image_io.originals import Original, described
 from gwm_model.images import Downscaled, Image, resize_image
 from gwm_model.inference.postprocess import Prediction
 from gwm_model.inference.predictor import Predictor
-from gwm_model.networks.segmenter import fetch_segmenter
+from gwm_model.networks.hub import fetch_segmenter
 from gwm_model.stills import Downscaler
 
 T = TypeVar("T")

@@ -109,7 +109,7 @@ def test_a_model_that_is_not_there_is_one_sentence() -> None:
 
 def test_a_revision_is_asked_of_the_hub(tiny_model: str) -> None:
     config_file = f"{tiny_model}/segmenter.json"
-    with mock.patch("gwm_model.networks.segmenter.hub_file", return_value=config_file) as download:
+    with mock.patch("gwm_model.networks.hub.hub_file", return_value=config_file) as download:
         gwm.load("owner/name", revision="v2")
     assert download.call_args_list[0].args == ("owner/name", "segmenter.json", "v2")
     with pytest.raises(gwm.GwmError, match="revision= is for a model on the Hugging Face hub"):
