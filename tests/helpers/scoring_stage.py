@@ -4,10 +4,9 @@ from gwm.engine.resolve import resolve
 from gwm.extras.evaluate.layouts import read_layout
 from gwm.extras.evaluate.plan import ScoredFrames, plan_scores
 from gwm.extras.evaluate.predictions import find_predictions
-from gwm.extras.evaluate.score_model import ScoreModel
+from gwm.extras.evaluate.score_model import model_stage
 from gwm.extras.evaluate.score_sequence import ScoreMasks
 from gwm.formats.model import Model
-from tests.helpers.stages import pass_stages
 
 
 def score(config) -> ScoredFrames:
@@ -18,7 +17,8 @@ def score(config) -> ScoredFrames:
     else:
         model = Model.open(config.model)
     job = resolve("evaluate", config, None, model=model)
-    stage = ScoreModel(job) if predictions is None else ScoreMasks(job, predictions)
+    stage = model_stage(job) if predictions is None else ScoreMasks(job, predictions)
     planned = plan_scores(config, read_layout(config.dataset, config.data), predictions)
-    (scored,) = pass_stages([stage], planned)
-    return scored
+    stage.load("cpu", 1)
+    (unit,) = planned
+    return stage.score(unit)

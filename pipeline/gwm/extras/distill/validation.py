@@ -17,7 +17,7 @@ from gwm.extras.distill.models import detector_of
 from gwm.extras.evaluate.objects.classes import PairedClasses
 from gwm.extras.evaluate.objects.scores import ComparedImage, object_scores
 from gwm.extras.evaluate.own_examples import new_objects
-from gwm.extras.evaluate.validation_images import CompareModels, compare_models, find_validation_objects
+from gwm.extras.evaluate.validation_images import compare_models, find_validation_objects
 from gwm.formats.model import Model
 from gwm.io import storage
 from gwm.labels.truth.objects import ObjectTruth
@@ -49,13 +49,13 @@ class ValidationBoxes:
 
     def score(self, run: Run, teacher: Model | None, tiles: int | None, detector: Model) -> dict[str, Any]:
         """Returns the numbers of images and of true objects, the scores of each model, and any by `classes`."""
-        stage = CompareModels(partial(both_finders, teacher, tiles, detector), self.limits)
-        results = compare_models(self._executor(run), stage, self.truth, with_masks=False)
+        load = partial(both_finders, teacher, tiles, detector)
+        results = compare_models(self._executor(run), load, self.truth, self.limits, with_masks=False)
         scores: dict[str, Any] = {"images": len(self.truth.images), "true_objects": self.truth.counts.total()}
-        for role, own in results.items():
-            scores[role] = object_scores(own.images, with_masks=False).rounded_means
+        for role, images in results.items():
+            scores[role] = object_scores(images, with_masks=False).rounded_means
         if detector.classes:
-            scores["classes"] = self._scores_by_class(results["detector"].images, detector.classes)
+            scores["classes"] = self._scores_by_class(results["detector"], detector.classes)
         return scores
 
     def _executor(self, run: Run) -> Executor:

@@ -26,6 +26,7 @@ from gwm.extras.evaluate.objects.truth import find_object_truth
 from gwm.extras.evaluate.own_examples import example_images, new_frames
 from gwm.extras.evaluate.plan import (
     LAYOUT,
+    FramesToScore,
     ScoredFrames,
     check_inputs,
     count_official,
@@ -35,7 +36,8 @@ from gwm.extras.evaluate.plan import (
 )
 from gwm.extras.evaluate.predictions import changes_of, find_predictions
 from gwm.extras.evaluate.report import write_evaluate_report
-from gwm.extras.evaluate.score_sequence import ScoreMasks, ScoreSequence
+from gwm.extras.evaluate.score_sequence import ScoreMasks
+from gwm.extras.evaluate.scoring_stage import ScoreSequence, score_units
 from gwm.extras.evaluate.table import (
     doubts,
     protocol_means,
@@ -95,25 +97,25 @@ def evaluate_masks(config: EvaluateConfig) -> dict[str, Any]:
     if truth.missing:
         say(f"gwm: {missing_sentence(truth, config.data)}")
 
-    stage: ScoreSequence
+    stage: ScoreSequence[FramesToScore, ScoredFrames]
     if predictions is None:
-        from gwm.extras.evaluate.score_model import ScoreModel  # needs torch, which takes seconds
+        from gwm.extras.evaluate.score_model import model_stage  # needs torch, which takes seconds
 
-        stage = ScoreModel(for_workers(job))
+        stage = model_stage(for_workers(job))
     else:
         stage = ScoreMasks(job, predictions)
-    left = {(frames.sequence, frames.names[0]): frames for frames in planned}
     num_frames = len(titles)
     are_videos = all(frames.is_video for frames in planned)
     workload = Workload.of_frames(num_frames) if are_videos else Workload.of_images(num_frames)
     with open_run(job, SharedOptions.of(config), workload) as run:
         with run.start(job, workload, unit="frames", total=num_frames) as running:
             link_scored(run.logger, job)
-            scored = list[ScoredFrames]()
-            for some in running.executor.run([stage], lambda: [*left.values()]):
-                scored.append(some)
-                del left[some.frames.sequence, some.frames.names[0]]
-                running.progress.advance(len(some.frames.names), sequence=some.frames.sequence)
+            scored = score_units(
+                running.executor,
+                stage,
+                planned,
+                on_done=lambda frames: running.progress.advance(len(frames.names), sequence=frames.sequence),
+            )
             table = score_table(scored, config.protocol)
             means = protocol_means(table, truth, config.protocol)
             write_scores(running, table, score_metrics(means))

@@ -1,6 +1,7 @@
 """Runs a model on the frames of a sequence, or on single images, and scores its masks against the ground truth."""
 
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import NamedTuple, cast
 
 import numpy as np
@@ -9,13 +10,13 @@ from jaxtyping import Float, Int64
 from torch import Tensor
 
 from gwm.common.errors import UnitError, as_gwm_error
-from gwm.common.torch_setup import set_up_torch
 from gwm.config import EvaluateConfig, SegmentConfig
 from gwm.engine.job import Job
 from gwm.extras.evaluate.metrics import Scores, image_scores, jaccard, mask_scores, truth_checks
 from gwm.extras.evaluate.plan import FramesToScore, ScoredFrames
-from gwm.extras.evaluate.score_sequence import ScoreSequence, extremes, sample_of
-from gwm.formats.model import open_predictor
+from gwm.extras.evaluate.score_sequence import extremes, sample_of
+from gwm.extras.evaluate.scoring_stage import PredictAndScore
+from gwm.formats.model import Model, open_predictor
 from gwm.formats.video_flow import VideoFlow, read_video_flow
 from gwm.labels.mask_files import read_truth
 from gwm.masks.chunks import LoadedImages
@@ -34,60 +35,15 @@ FRAMES_AT_ONCE = 8
 SIDES_AT_ONCE = 16
 
 
-class ScoreModel(ScoreSequence):
-    """Scores a model on a sequence under every protocol, from one forward pass.
+def model_stage(job: Job[EvaluateConfig]) -> PredictAndScore[FramesToScore, ScoredFrames]:
+    """Returns the stage of `gwm evaluate` that scores the job's model against true masks."""
+    return PredictAndScore(partial(_open_scorer, job), ModelScorer.under_all_protocols)
 
-    The scores are `j_label_free`, `j_paper`, `j_oracle` and `f_label_free`, and for single images also the other scores
-    of `image_scores`. A score is NaN for a frame that its protocol leaves out.
-    """
 
-    has_network = True
-
-    def __init__(self, job: Job[EvaluateConfig]) -> None:
-        self._config, self._model = job.config, job.model
-
-    def load(self, device: str, num_threads: int) -> None:
-        """Loads the model."""
-        if self._model is None:
-            raise ValueError("there is no model to score")
-        set_up_torch(num_threads, device)
-        self._predictor = open_predictor(self._config, self._model, device).with_options(with_instances=False)
-        self._has_video_mode = self._model.capabilities.has_video_mode
-
-    def work(self, unit: FramesToScore) -> Iterator[ScoredFrames]:
-        """Segments a unit's frames with the model, and yields their scores."""
-        samples = list[Sample]()
-        with as_gwm_error((UnitError, FloatingPointError), f"{unit.sequence} cannot be scored"):
-            scores = list(self._score(unit, samples))
-        j = [each[f"j_{self._config.protocol}"] for each in scores]
-        yield ScoredFrames(
-            frames=unit, scores=scores, samples=extremes(samples, j, self._config.report.num_samples)
-        )
-
-    def _score(self, unit: FramesToScore, samples: list[Sample]) -> Iterator[Scores]:
-        """Yields each frame's scores, and appends the frame's report sample to `samples` if a report is wanted."""
-        if self._has_video_mode:
-            scorer = ModelScorer(self._config, cast("VideoPredictor", self._predictor))
-            frames = scorer.frames(unit, with_regions=True)
-        else:
-            frames = _score_as_stills(self._predictor, unit, self._config)
-        for number, (label_free, prediction, output, truth, void) in enumerate(frames):
-            regions = torch.as_tensor(prediction.regions)
-            labels = self._sides(output)
-            scores = protocol_scores(label_free, regions * torch.from_numpy(~void), labels, truth)
-            if self._config.report.num_samples:
-                samples.append(sample_of(unit, number, prediction.mask, regions_of(regions)))
-            yield _inside(scores, unit, number) | truth_checks(prediction.mask, truth, void)
-
-    def _sides(self, output: ModelOutput) -> Int64[Tensor, " K"]:
-        """Returns each region's side (0 or 1) when the frame's regions are split in two by this frame's features alone.
-
-        An output without features has only two regions.
-        """
-        if not isinstance(output, NetworkOutput) or output.features is None:
-            return torch.arange(2)
-        features = output.features[None].cpu()
-        return cast("VideoPredictor", self._predictor).cut(output.regions[None], features)[0]
+def _open_scorer(job: Job[EvaluateConfig], device: str) -> "ModelScorer":
+    model = cast("Model", job.model)
+    predictor = open_predictor(job.config, model, device).with_options(with_instances=False)
+    return ModelScorer(job.config, predictor, has_video_mode=model.capabilities.has_video_mode)
 
 
 class ScoredFrame(NamedTuple):
@@ -103,10 +59,38 @@ class ScoredFrame(NamedTuple):
 class ModelScorer:
     """Predicts a model's masks as `gwm segment` does and scores them, for `gwm evaluate` and for `validation=`."""
 
-    def __init__(self, config: EvaluateConfig, finder: VideoPredictor) -> None:
-        self._config, self._finder = config, finder
-        self._tiles_frames = finder.tiles > 1 and finder.finds_instances and not config.refine.use_flow
-        """Whether the frames of a video are taken as still images, so that the instance head sees their tiles."""
+    def __init__(self, config: EvaluateConfig, finder: Predictor, *, has_video_mode: bool = True) -> None:
+        self._config = config
+        self._finder = finder
+        self._video_finder = cast("VideoPredictor", finder) if has_video_mode else None
+        sees_tiles = finder.tiles > 1 and finder.finds_instances and not config.refine.use_flow
+        self._frames_as_stills = sees_tiles or not has_video_mode
+        """Whether the frames of a video are taken as still images, as by an instance head that sees their tiles."""
+
+    def under_all_protocols(self, unit: FramesToScore) -> ScoredFrames:
+        """Scores a unit's frames under every protocol, from one forward pass.
+
+        The scores are `j_label_free`, `j_paper`, `j_oracle` and `f_label_free`, and for single images also the other
+        scores of `image_scores`. A score is NaN for a frame that its protocol leaves out.
+        """
+        num_samples = self._config.report.num_samples
+        scores = list[Scores]()
+        samples = list[Sample]()
+        with as_gwm_error((UnitError, FloatingPointError), f"{unit.sequence} cannot be scored"):
+            for number, frame in enumerate(self.frames(unit, with_regions=True)):
+                mask = frame.prediction.mask
+                regions = torch.as_tensor(frame.prediction.regions)
+                counted_regions = regions * torch.from_numpy(~frame.void)
+                by_protocol = protocol_scores(
+                    frame.scores, counted_regions, self._sides(frame.output), frame.truth
+                )
+                scores.append(
+                    _inside(by_protocol, unit, number) | truth_checks(mask, frame.truth, frame.void)
+                )
+                if num_samples:
+                    samples.append(sample_of(unit, number, mask, regions_of(regions)))
+        j = [each[f"j_{self._config.protocol}"] for each in scores]
+        return ScoredFrames(frames=unit, scores=scores, samples=extremes(samples, j, num_samples))
 
     def frames(self, unit: FramesToScore, *, with_regions: bool = False) -> Iterator[ScoredFrame]:
         """Yields each frame's prediction, ground truth and scores. Raises UnitError if a frame cannot be read."""
@@ -115,13 +99,17 @@ class ModelScorer:
         for part, decision in self._batches(unit):
             truths = [read_truth(url, self._config.decode) for url in unit.truth_urls[part]]
             loaded = self._load(unit, positions[part], truths[0][0])
-            outputs = finder.predict(
-                loaded.pictures,
-                loaded.frames or None,
-                decision=decision,
-                flow=self._flow(unit, positions[part]) if unit.is_video else None,
-                features="compared" if with_regions else "none",
-            )
+            outputs: Sequence[ModelOutput]
+            if self._video_finder is None:
+                outputs = finder.predict(loaded.pictures)
+            else:
+                outputs = self._video_finder.predict(
+                    loaded.pictures,
+                    loaded.frames or None,
+                    decision=decision,
+                    flow=self._flow(unit, positions[part]) if unit.is_video else None,
+                    features="compared" if with_regions else "none",
+                )
             for output, image, (truth, void) in zip(outputs, loaded.pictures, truths, strict=True):
                 prediction = postprocess(
                     output,
@@ -133,6 +121,15 @@ class ModelScorer:
                 )
                 yield ScoredFrame(score(prediction.probability, truth, void), prediction, output, truth, void)
 
+    def _sides(self, output: ModelOutput) -> Int64[Tensor, " K"]:
+        """Returns each region's side (0 or 1) when the frame's regions are split in two by this frame's features alone.
+
+        An output without features has only two regions.
+        """
+        if self._video_finder is None or not isinstance(output, NetworkOutput) or output.features is None:
+            return torch.arange(2)
+        return self._video_finder.cut(output.regions[None], output.features[None].cpu())[0]
+
     def _flow(self, unit: FramesToScore, positions: Sequence[int]) -> VideoFlow | None:
         uses_flow = self._config.refine.use_flow
         return read_video_flow(str(self._config.flow), unit.sequence, positions) if uses_flow else None
@@ -143,8 +140,8 @@ class ModelScorer:
         The decision is None for single images, and for frames that are taken as such.
         """
         positions, size = unit.frame_index, max(FRAMES_AT_ONCE, self._finder.batch_size)
-        is_video = unit.is_video and not self._tiles_frames
-        if not (is_video and self._finder.needs_anchors):
+        is_video = unit.is_video and not self._frames_as_stills
+        if not (is_video and self._video_finder and self._finder.needs_anchors):
             of_all = VideoDecision.second_region(self._finder.device) if is_video else None
             yield from ((part, of_all) for part in _slices(0, len(positions), size))
             return
@@ -156,7 +153,7 @@ class ModelScorer:
             window = torch.from_numpy(
                 unit.images.pick(range(first, last)).read(*input_px, self._config.decode)
             )
-            for shot, decision in self._finder.decide_shots(window, self._config.anchor_frames):
+            for shot, decision in self._video_finder.decide_shots(window, self._config.anchor_frames):
                 start, stop = np.searchsorted(positions, [first + shot.start, first + shot.stop]).tolist()
                 yield from ((part, decision) for part in _slices(start, stop, size))
 
@@ -166,7 +163,7 @@ class ModelScorer:
         A video's frames are taken to have the size of their ground truth.
         """
         files, limits = unit.images.pick(positions), self._config.decode
-        if self._tiles_frames:
+        if self._frames_as_stills:
             loaded = load_frames_as_stills(files, truth.shape, limits, self._finder.downscaler)
         elif unit.is_video or files.kind != "files":
             loaded = load_frames(files, truth.shape, self._finder.inputs, limits)
@@ -175,23 +172,6 @@ class ModelScorer:
         if error := next(filter(None, loaded.errors), None):
             raise UnitError(error)
         return loaded
-
-
-def _score_as_stills(
-    predictor: Predictor, unit: FramesToScore, config: EvaluateConfig
-) -> Iterator[ScoredFrame]:
-    """Scores the masks of a model without a video mode, which takes frames as still images."""
-    score = mask_scores if unit.is_video else image_scores
-    for position, truth_url in zip(unit.frame_index, unit.truth_urls, strict=True):
-        truth, void = read_truth(truth_url, config.decode)
-        loaded = load_frames_as_stills(
-            unit.images.pick([position]), truth.shape, config.decode, predictor.downscaler
-        )
-        if loaded.errors[0]:
-            raise UnitError(loaded.errors[0])
-        (output,) = predictor.predict(loaded.pictures)
-        prediction = postprocess(output, truth.shape, loaded.pictures[0], predictor.refine, with_regions=True)
-        yield ScoredFrame(score(prediction.probability, truth, void), prediction, output, truth, void)
 
 
 def _slices(start: int, stop: int, size: int) -> Iterator[slice]:

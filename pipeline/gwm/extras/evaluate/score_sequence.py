@@ -1,6 +1,6 @@
 """Scores existing masks of a sequence's frames, or of single images, against their ground truth."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import cv2
@@ -8,26 +8,17 @@ import numpy as np
 
 from gwm.config import EvaluateConfig
 from gwm.engine.job import Job
-from gwm.engine.stage import Stage
 from gwm.extras.evaluate.metrics import Scores, image_scores, mask_scores, truth_checks
 from gwm.extras.evaluate.plan import FramesToScore, ScoredFrames
 from gwm.extras.evaluate.predictions import Predictions, read_predictions
+from gwm.extras.evaluate.scoring_stage import ScoreSequence
 from gwm.formats.rle import encode_mask
 from gwm.labels.mask_files import Map, read_truth
 from gwm.media.images import Mask
 from gwm.report.page import Sample
 
 
-class ScoreSequence(Stage[FramesToScore, ScoredFrames]):
-    """The base class of the stages of `gwm evaluate` that score existing masks or a model (`score_model.py`)."""
-
-    @classmethod
-    def name(cls) -> str:
-        """Returns the stage name that all subclasses share, so that they have the same placement."""
-        return "score_sequence"
-
-
-class ScoreMasks(ScoreSequence):
+class ScoreMasks(ScoreSequence[FramesToScore, ScoredFrames]):
     """Scores existing masks with J and F, and single images also with pixel accuracy and F_beta.
 
     A mask of another size than its ground truth is sampled at the centres of the truth's pixels. A missing mask
@@ -38,8 +29,8 @@ class ScoreMasks(ScoreSequence):
         self._limits, self._num_samples = job.config.decode, job.config.report.num_samples
         self._url, self._kind = predictions.url, predictions.kind
 
-    def work(self, unit: FramesToScore) -> Iterator[ScoredFrames]:
-        """Reads the masks of a unit's frames, and yields their scores."""
+    def score(self, unit: FramesToScore) -> ScoredFrames:
+        """Reads the masks of a unit's frames, and returns their scores."""
         score = mask_scores if unit.is_video else image_scores
         places = filter(None, unit.masks)
         masks = read_predictions(self._url, self._kind, places, self._limits, soft=not unit.is_video)
@@ -53,7 +44,7 @@ class ScoreMasks(ScoreSequence):
             if self._num_samples:
                 samples.append(sample_of(unit, number, mask > 0.5))
         kept = extremes(samples, [each["j"] for each in scores], self._num_samples)
-        yield ScoredFrames(frames=unit, scores=scores, samples=kept, num_resized=num_resized)
+        return ScoredFrames(frames=unit, scores=scores, samples=kept, num_resized=num_resized)
 
 
 def sample_of(unit: FramesToScore, number: int, mask: Mask, regions: Sequence[Mask] = ()) -> Sample:

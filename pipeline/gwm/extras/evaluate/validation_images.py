@@ -16,11 +16,9 @@ import numpy as np
 
 from gwm.common.console import Progress, say
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
-from gwm.common.torch_setup import set_up_torch
 from gwm.config import DecodeLimits, EvaluateConfig
 from gwm.engine.executor import Executor
 from gwm.engine.resolve import with_original_decoding
-from gwm.engine.stage import Stage
 from gwm.extras.evaluate.layouts import (
     AUTO,
     GroundTruth,
@@ -30,12 +28,13 @@ from gwm.extras.evaluate.layouts import (
     found_layout,
     read_layout,
 )
-from gwm.extras.evaluate.objects.scores import ComparedImage, compare, object_scores
-from gwm.extras.evaluate.objects.stages import AT_ONCE, ImagesToCompare, segmented
+from gwm.extras.evaluate.objects.scores import ComparedImage, object_scores
+from gwm.extras.evaluate.objects.stages import AT_ONCE, ImagesToCompare, compare_model, units_of
 from gwm.extras.evaluate.objects.truth import find_object_truth, with_images
 from gwm.extras.evaluate.own_examples import new_frames, new_objects
 from gwm.extras.evaluate.plan import FramesToScore, image_files, plan_scores
 from gwm.extras.evaluate.score_model import ModelScorer, ScoredFrame
+from gwm.extras.evaluate.scoring_stage import PredictAndScore, by_role, score_units
 from gwm.formats.comparison import suggested_threshold
 from gwm.formats.gain import gain_interval, gain_metrics
 from gwm.formats.model import builtin_segmenter
@@ -128,106 +127,86 @@ class ValidationImages:
         }
         if isinstance(self.truth, ObjectTruth):
             return _score_objects(self.truth, finders, self.config.decode)
-        with (
-            _naming_unreadable_image(),
-            Progress("validation", unit="images", total=self.num_images) as progress,
-        ):
-            return self._score_masks(self.truth, finders, progress)
+        return self._score_masks(self.truth, finders)
 
-    def _score_masks(
-        self, truth: GroundTruth, finders: Mapping[str, ObjectFinder], progress: Progress
-    ) -> Validated:
-        j = {name: defaultdict[str, list[float]](list) for name in finders}
-        likeness, samples = list[float | None](), list[Sample]()
-        # By sequence and, unless that is a video, by image.
+    def _score_masks(self, truth: GroundTruth, finders: Mapping[str, ObjectFinder]) -> Validated:
+        scorers = {role: ModelScorer(self.config, finder) for role, finder in finders.items()}
+        stage = PredictAndScore(lambda _device: scorers, partial(by_role, _validated_frames))
+        units = [
+            unit.part(first, first + AT_ONCE)
+            for unit in self.planned
+            for first in range(0, len(unit.names), AT_ONCE)
+        ]
+        with Progress("validation", unit="images", total=self.num_images) as progress:
+            scored = score_units(Executor(), stage, units, lambda unit: progress.advance(len(unit.names)))
+        frames = {role: [frame for of_unit in scored for frame in of_unit[role]] for role in finders}
+        means = {role: round(_mean_j(truth.layout, own), 4) for role, own in frames.items()}
         gains = defaultdict[tuple[str, str], list[float]](list)
-        for unit in self.planned:
-            scored = [ModelScorer(self.config, finder).frames(unit) for finder in finders.values()]
-            for number, of_models in enumerate(zip(*scored, strict=True)):
-                for name, each in zip(finders, of_models, strict=True):
-                    j[name][unit.sequence].append(float(each.scores["j"]))
-                    likeness += [each.prediction.object_score] if each.truth.any() else []
-                    samples += [_sample(unit, number, each)] if each.prediction.instances is not None else []
-                gain = j["trained"][unit.sequence][-1] - j["builtin"][unit.sequence][-1]
-                gains[unit.sequence, "" if unit.is_video else unit.names[number]].append(gain)
-                progress.advance()
-        means = {name: round(dataset_mean(truth.layout, own), 4) for name, own in j.items()}
-        units = [(sequence, own) for (sequence, _), own in gains.items()]
+        for builtin, trained in zip(frames["builtin"], frames["trained"], strict=True):
+            gains[trained.sequence, trained.image].append(trained.j - builtin.j)
         interval = gain_interval(
-            means["trained"] - means["builtin"], units, partial(_mean_gain, truth.layout)
+            means["trained"] - means["builtin"],
+            [(sequence, own) for (sequence, _), own in gains.items()],
+            partial(_mean_by_sequence, truth.layout),
         )
-        return Validated(
-            {**means, "gain_interval": interval, "min_object_score": suggested_threshold(likeness)}, samples
-        )
+        every = [*frames["builtin"], *frames["trained"]]
+        threshold = suggested_threshold([frame.object_score for frame in every])
+        samples = [frame.sample for frame in every if frame.sample]
+        return Validated({**means, "gain_interval": interval, "min_object_score": threshold}, samples)
 
 
-def _mean_gain(layout: Layout, units: Sequence[tuple[str, Sequence[float]]]) -> float:
-    """Averages the gains in the frames of some videos or images, each with the name of its sequence, as J is."""
+class _ValidatedFrame(NamedTuple):
+    """What a validation keeps of one model's mask of a frame or image."""
+
+    sequence: str
+    image: str
+    """The name of a single image; empty for a frame, since the frames of a video are not independent."""
+    j: float
+    object_score: float | None
+    """None also if the frame shows no true object."""
+    sample: Sample | None
+
+
+def _validated_frames(scorer: ModelScorer, unit: FramesToScore) -> list[_ValidatedFrame]:
+    with _naming_unreadable_image():
+        return [
+            _ValidatedFrame(
+                sequence=unit.sequence,
+                image="" if unit.is_video else unit.names[number],
+                j=float(frame.scores["j"]),
+                object_score=frame.prediction.object_score if frame.truth.any() else None,
+                sample=None if frame.prediction.instances is None else _sample(unit, number, frame),
+            )
+            for number, frame in enumerate(scorer.frames(unit))
+        ]
+
+
+def _mean_j(layout: Layout, frames: Sequence[_ValidatedFrame]) -> float:
+    return _mean_by_sequence(layout, [(frame.sequence, [frame.j]) for frame in frames])
+
+
+def _mean_by_sequence(layout: Layout, units: Sequence[tuple[str, Sequence[float]]]) -> float:
+    """Averages values of the frames of some videos or images, each with the name of its sequence, as J is averaged."""
     by_sequence = defaultdict[str, list[float]](list)
-    for sequence, gains in units:
-        by_sequence[sequence] += gains
+    for sequence, values in units:
+        by_sequence[sequence] += values
     return dataset_mean(layout, by_sequence)
 
 
-class ModelResults(NamedTuple):
-    """What one model has found in some images."""
-
-    images: list[ComparedImage]
-    object_scores: list[float | None]
-    """The `object_score` of each image that shows a true object."""
-
-
-class CompareModels(Stage[ImagesToCompare, tuple[int, dict[str, ModelResults]]]):
-    """The stage that runs each model on some validation images, and pairs its objects with the true ones."""
-
-    has_network = True
-
-    def __init__(self, load_models: LoadModels, limits: DecodeLimits) -> None:
-        self._load_models = load_models
-        self._limits = limits
-
-    def load(self, device: str, num_threads: int) -> None:
-        """Loads the models, so that they find objects of any confidence."""
-        set_up_torch(num_threads, device)
-        self._models = {
-            role: replace(model, min_confidence=0.0) for role, model in self._load_models(device).items()
-        }
-
-    def work(self, unit: ImagesToCompare) -> Iterator[tuple[int, dict[str, ModelResults]]]:
-        """Yields the position of the first image, and the results by role."""
-        with _naming_unreadable_image():
-            results = {role: self._results_of(model, unit) for role, model in self._models.items()}
-        yield unit.first, results
-
-    def _results_of(self, model: Predictor, unit: ImagesToCompare) -> ModelResults:
-        rows = segmented(model, [image.path for image in unit.images], self._limits)
-        pairs = list(zip(unit.images, rows, strict=True))
-        return ModelResults(
-            [compare(image, row, self._limits, with_masks=unit.with_masks) for image, row in pairs],
-            [row.object_score for image, row in pairs if image.objects],
-        )
-
-
 def compare_models(
-    executor: Executor, stage: CompareModels, truth: ObjectTruth, *, with_masks: bool
-) -> dict[str, ModelResults]:
-    """Runs the stage on all images; returns the results by role, in the order of the images."""
-    images = truth.images
-    left = {
-        first: ImagesToCompare(first=first, images=images[first : first + AT_ONCE], with_masks=with_masks)
-        for first in range(0, len(images), AT_ONCE)
-    }
-    done = {}
-    with Progress("validation", unit="images", total=len(images)) as progress:
-        for first, results in executor.run([stage], lambda: list(left.values())):
-            done[first] = results
-            progress.advance(len(left.pop(first).images))
-    joined = {role: ModelResults([], []) for role in done[0]}
-    for first in sorted(done):
-        for role, results in done[first].items():
-            joined[role].images.extend(results.images)
-            joined[role].object_scores.extend(results.object_scores)
-    return joined
+    executor: Executor, load: LoadModels, truth: ObjectTruth, limits: DecodeLimits, *, with_masks: bool
+) -> dict[str, list[ComparedImage]]:
+    """Runs models on all validation images; returns by role the true and the found objects of each image."""
+    stage = PredictAndScore(load, partial(by_role, partial(_validated_objects, limits)))
+    units = units_of(truth, AT_ONCE, with_masks=with_masks)
+    with Progress("validation", unit="images", total=len(truth.images)) as progress:
+        scored = score_units(executor, stage, units, lambda unit: progress.advance(len(unit.images)))
+    return {role: [image for of_unit in scored for image in of_unit[role]] for role in scored[0]}
+
+
+def _validated_objects(limits: DecodeLimits, finder: Predictor, unit: ImagesToCompare) -> list[ComparedImage]:
+    with _naming_unreadable_image():
+        return compare_model(limits, finder, unit)
 
 
 @contextmanager
@@ -294,18 +273,16 @@ def _sample(unit: FramesToScore, number: int, scored: ScoredFrame) -> Sample:
 def _score_objects(
     truth: ObjectTruth, finders: Mapping[str, ObjectFinder], limits: DecodeLimits
 ) -> Validated:
-    stage = CompareModels(lambda _device: finders, limits)
-    results = compare_models(Executor(), stage, truth, with_masks=truth.has_masks)  # on the driver's CPUs
-    likeness = [score for own in results.values() for score in own.object_scores]
-    scored = {name: object_scores(own.images, with_masks=truth.has_masks) for name, own in results.items()}
+    on_driver = Executor()
+    results = compare_models(on_driver, lambda _device: finders, truth, limits, with_masks=truth.has_masks)
+    likeness = [image.object_score for images in results.values() for image in images if image.true]
+    scored = {name: object_scores(images, with_masks=truth.has_masks) for name, images in results.items()}
     means = {name: own.rounded_means for name, own in scored.items()}
     scores: dict[str, Any] = {name: own["ap50"] for name, own in means.items()}
-    pairs = [
-        *zip(*(map(_Detections.of, results[name].images) for name in ("builtin", "trained")), strict=True)
-    ]
+    pairs = [*zip(*(map(_Detections.of, results[name]) for name in ("builtin", "trained")), strict=True)]
     scores["gain_interval"] = gain_interval(scores["trained"] - scores["builtin"], pairs, _precision_gain)
     scores |= {**truth.summary(), "classes": scored["trained"].classes}
-    shown = zip(results["trained"].images, truth.short_names(), scored["trained"].images, strict=True)
+    shown = zip(results["trained"], truth.short_names(), scored["trained"].images, strict=True)
     return Validated(
         {**scores, "objects": means, "min_object_score": suggested_threshold(likeness)},
         [image.sample(name, counts["f1"]) for image, name, counts in shown],

@@ -50,7 +50,7 @@ def test_scored_masks_are_drawn_beside_the_truth_and_figures_are_those_of_the_sc
     truth = read_layout(config.dataset, config.data)
     predictions = find_predictions(str(config.masks), LIMITS)
     planned = plan_scores(config, truth, predictions)
-    scored = pass_stages([ScoreMasks(resolve("evaluate", config, None), predictions)], planned)
+    scored = [*map(ScoreMasks(resolve("evaluate", config, None), predictions).score, planned)]
     table = score_table(scored, config.protocol)
     samples = pass_stages([DrawSample(LIMITS, None)], extreme_samples(scored, table, 6))
     assert len(samples) == 6

@@ -19,7 +19,7 @@ from gwm.engine.resolve import resolve
 from gwm.extras.demo.scenes import render_scene
 from gwm.extras.evaluate.layouts import read_layout
 from gwm.extras.evaluate.plan import plan_scores
-from gwm.extras.evaluate.score_model import ScoreModel
+from gwm.extras.evaluate.score_model import model_stage
 from gwm.extras.serve.served_model import _load_pyfunc
 from gwm.formats.masks import MaskRow
 from gwm.formats.model import Model
@@ -28,7 +28,6 @@ from gwm.tracking.mlflow_models import REQUIREMENTS, served_values
 from gwm_model.config import BackboneConfig, RefineConfig, SegmenterConfig
 from gwm_model.networks.segmenter import build_segmenter
 from tests.helpers.paths import PROJECT
-from tests.helpers.stages import pass_stages
 
 
 @pytest.fixture
@@ -107,8 +106,9 @@ def test_the_same_image_has_the_same_mask_everywhere(
     (data / "masks").mkdir()
     cv2.imwrite(str(data / "masks" / "photo.png"), mask.numpy() * np.uint8(255))
     config = EvaluateConfig(dataset="images", data=str(data), model=sharp_model, output="out")
-    stage = ScoreModel(resolve("evaluate", config, None, model=Model.open(sharp_model)))
-    (scored,) = pass_stages([stage], plan_scores(config, read_layout("images", str(data)), None))
+    stage = model_stage(resolve("evaluate", config, None, model=Model.open(sharp_model)))
+    stage.load("cpu", 1)
+    (scored,) = map(stage.score, plan_scores(config, read_layout("images", str(data)), None))
     assert [scores["j_label_free"] for scores in scored.scores] == [1.0]
 
 

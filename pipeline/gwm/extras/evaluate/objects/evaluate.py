@@ -18,12 +18,13 @@ from gwm.engine.workload import Workload
 from gwm.extras.evaluate.asked_frames import count_skipped
 from gwm.extras.evaluate.objects.classes import PairedClasses, class_scores, confusion
 from gwm.extras.evaluate.objects.scores import COUNTS, ComparedImage, object_scores
-from gwm.extras.evaluate.objects.stages import CompareGivenObjects, CompareModelObjects, ImagesToCompare
+from gwm.extras.evaluate.objects.stages import CompareGivenObjects, model_stage, units_of
 from gwm.extras.evaluate.objects.truth import with_images
 from gwm.extras.evaluate.own_examples import example_images, new_objects
 from gwm.extras.evaluate.plan import IMAGES_AT_ONCE, evaluation_job
-from gwm.extras.evaluate.predictions import Paired, Place, Predictions, find_predictions
+from gwm.extras.evaluate.predictions import Paired, Predictions, find_predictions
 from gwm.extras.evaluate.report import extreme_frames, left_out_and_missing
+from gwm.extras.evaluate.scoring_stage import score_units
 from gwm.extras.evaluate.table import write_scores
 from gwm.formats import ownership
 from gwm.formats.confidences import written_min_confidence
@@ -64,21 +65,20 @@ def evaluate_objects(config: EvaluateConfig, truth: ObjectTruth) -> dict[str, An
     if predictions is not None:
         counts["missing_masks"] = predictions.count_missing(places, [each.path for each in truth.images])
         counts["skipped_frames"] = num_skipped
-    left = {unit.first: unit for unit in _planned(truth, places)}
+    units = units_of(truth, IMAGES_AT_ONCE, with_masks=truth.has_masks, places=places)
     classes = PairedClasses.of(_classes_of_model(job, predictions), truth, config.classes)
     say(f"gwm: scoring {truth.in_words(with_classes=classes.model_has_classes)}")
     if classes.warning:
         say(f"gwm: {classes.warning}")
-    stage = CompareGivenObjects(job, predictions) if predictions else CompareModelObjects(for_workers(job))
-    workload, done = Workload.of_images(num_images), dict[int, Sequence[ComparedImage]]()
+    stage = CompareGivenObjects(job, predictions) if predictions else model_stage(for_workers(job))
+    workload = Workload.of_images(num_images)
     with open_run(job, SharedOptions.of(config), workload) as run:
         with run.start(job, workload, unit="images", total=num_images) as running:
             link_scored(run.logger, job)
-            for first, images in running.executor.run([stage], lambda: [*left.values()]):
-                del left[first]
-                done[first] = images
-                running.progress.advance(len(images))
-            compared = [image for first in sorted(done) for image in done[first]]
+            scored = score_units(
+                running.executor, stage, units, lambda unit: running.progress.advance(len(unit.images))
+            )
+            compared = [image for images in scored for image in images]
             if classes.names:
                 compared = [*map(classes.applied_to, compared)]
                 scores = class_scores(compared, classes.names, with_masks=truth.has_masks)
@@ -94,7 +94,7 @@ def evaluate_objects(config: EvaluateConfig, truth: ObjectTruth) -> dict[str, An
             values["f1_confidence"], warning = _about_confidences(config, compared)
             if warnings := [*filter(None, [paired.doubt, classes.warning, warning])]:
                 values["warning"] = " ".join(warnings)
-            summary = running.write_summary({"done": len(done)}, **values)
+            summary = running.write_summary({"done": len(units)}, **values)
         if config.report.num_samples:
             _write_report(job, compared, rows, summary, classes.names, running.executor)
         else:
@@ -126,17 +126,6 @@ def _paired(truth: ObjectTruth, predictions: Predictions) -> tuple[ObjectTruth, 
     are_asked = [not predictions.skips(picture) for picture in paired.pictures]
     places, pictures = [*compress(paired.places, are_asked)], [*compress(paired.pictures, are_asked)]
     return replace(truth, images=[*compress(images, are_asked)]), Paired(places, pictures, paired.doubt)
-
-
-def _planned(truth: ObjectTruth, places: Sequence[Place | None]) -> list[ImagesToCompare]:
-    parts = (slice(first, first + IMAGES_AT_ONCE) for first in range(0, len(truth.images), IMAGES_AT_ONCE))
-    with_masks = truth.has_masks
-    return [
-        ImagesToCompare(
-            first=part.start, images=truth.images[part], masks=places[part], with_masks=with_masks
-        )
-        for part in parts
-    ]
 
 
 def _about_confidences(config: EvaluateConfig, compared: Sequence[ComparedImage]) -> tuple[float | None, str]:

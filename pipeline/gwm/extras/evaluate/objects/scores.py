@@ -44,6 +44,8 @@ class ComparedImage(ImageComparison):
     has_confidences: bool
     """Whether the objects have confidences. If not, they are the mask's components, with its quality as their score."""
     has_prediction: bool = True
+    object_score: float | None = None
+    """How much the image resembles the model's training objects, if a model has just said so."""
 
     def counts(self, score: float) -> bool:
         """Returns whether an object with this score counts for F1: it does if `gwm segment` writes it by default."""
@@ -108,7 +110,12 @@ def compare(
     with as_gwm_error((UnitError, ValueError, UnidentifiedImageError), f"{truth.path} cannot be scored"):
         true, found = sandboxed(limits, _annotations, truth, row, size, with_masks, min_area)
     return ComparedImage(
-        url=truth.url or truth.path, size_px=size, true=true, found=found, has_confidences=row.has_confidences
+        url=truth.url or truth.path,
+        size_px=size,
+        true=true,
+        found=found,
+        has_confidences=row.has_confidences,
+        object_score=row.object_score,
     )
 
 
