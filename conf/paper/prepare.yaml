@@ -7,5 +7,6 @@ decode:
   short_side_px: null
 estimate_flow:
   estimator: raft_large
+  iterations: 12
   precision: float32
   gaps: [1, 2, -1, -2]

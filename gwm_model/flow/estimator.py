@@ -119,7 +119,7 @@ class DisFlow:
 def load_flow_estimator(
     name: Literal[FlowNetwork, "dis"] | str,
     weights: str = "pretrained",
-    iterations: int = 12,
+    iterations: int | Literal["auto"] = "auto",
     device: str = "cpu",
     precision: Precision = "auto",
     *,
@@ -129,7 +129,8 @@ def load_flow_estimator(
 
     `name` may be the `package.module:name` of a function that takes `weights`, and returns a `FlowModule`.
     `weights`: `pretrained`, a torchvision weights name, or a path or an http(s) URL to a torchvision or an
-    original (princeton-vl) checkpoint; newer networks take those of ptlflow. `iterations`: RAFT's updates.
+    original (princeton-vl) checkpoint; newer networks take those of ptlflow.
+    `iterations`: RAFT's updates; with `auto`, each part of a frame gets 3 to 12, until its flow has settled.
     `pairs_per_batch`: bounds memory; by default 8, and 64 on a GPU, which is not busy with fewer.
     Raises WeightsError, a ValueError, for weights that do not fit.
     """

@@ -7,8 +7,7 @@ the last update; until then everything stays at 1/8 of the size.
 import math
 from collections.abc import Callable, Iterator, Sequence
 from copy import deepcopy
-from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 import torch
 from jaxtyping import Float, UInt8
@@ -16,7 +15,8 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.nn.utils import fuse_conv_bn_eval
 
-from gwm_model.config import Precision
+from gwm_model.config import Precision, unless_auto
+from gwm_model.flow.raft_updates import Cells, UpdateBlock, as_rows
 from gwm_model.flow.raft_weights import weights_sha256
 from gwm_model.networks.precision import autocast, precision_on
 
@@ -29,6 +29,16 @@ MIN_SIDE_PX = 128
 """Smallest side of RAFT's input: its coarsest correlation level must keep two cells."""
 PYRAMID_BYTES = 4 * 2**30
 """Largest size of a batch's correlation pyramids. At 1080p a single pair takes 5.6 GB, and is then a batch."""
+
+# With `iterations="auto"`:
+MIN_UPDATES = 3
+"""Every cell gets this many updates."""
+MAX_UPDATES = 12
+"""No cell gets more."""
+SETTLED_STEP_PX = 0.25
+"""A cell's flow has settled if an update moves it by no more than this."""
+REACH_CELLS = 1
+"""A cell is updated until all cells within this distance have settled."""
 
 
 class Raft:
@@ -43,12 +53,12 @@ class Raft:
         self,
         network: nn.Module,
         *,
-        iterations: int,
+        iterations: int | Literal["auto"],
         device: str = "cpu",
         precision: Precision = "auto",
         pairs_per_batch: int = 8,
     ):
-        if iterations < 1 or pairs_per_batch < 1:
+        if unless_auto(iterations, 1) < 1 or pairs_per_batch < 1:
             raise ValueError(
                 f"iterations and pairs_per_batch must be positive, got {iterations} and {pairs_per_batch}"
             )
@@ -63,7 +73,7 @@ class Raft:
         if torch.device(device).type == "cpu":
             self.feature_encoder = CpuEncoder(self.feature_encoder)
             self.context_encoder = CpuEncoder(self.context_encoder)
-        self.recurrent_units = _recurrent_units(self.network)
+        self.update_block = UpdateBlock(self.network)
         self.iterations = iterations
         self.device = torch.device(device)
         self.precision: Precision = precision_on(device, precision)
@@ -138,28 +148,37 @@ class Raft:
         second: Float[Tensor, "P C h w"],
         context: Float[Tensor, "P D h w"],
     ) -> Float[Tensor, "P 2 H W"]:
-        """Returns the flow of a batch of pairs: `iterations` updates at 1/8 of the size, then one upsampling."""
+        """Returns the flow of a batch of pairs: updates at 1/8 of the size, then one upsampling."""
         network = self.network
+        num_pairs, _, height, width = first.shape
         num_hidden = network.update_block.hidden_state_size
-        hidden = _channels_last(torch.tanh(context[:, :num_hidden]))
+        hidden = as_rows(torch.tanh(context[:, :num_hidden]))
         with autocast(self.device, self.precision):
-            shares = [unit.context_shares(F.relu(context[:, num_hidden:])) for unit in self.recurrent_units]
+            shares = self.update_block.context_shares(F.relu(context[:, num_hidden:]))
             pyramid = _correlation_pyramid(first.float(), second.float(), network.corr_block.num_levels)
-        rows, columns = torch.meshgrid(*(torch.arange(side) for side in first.shape[2:]), indexing="ij")
-        coordinates = torch.stack([columns, rows]).float().to(self.device).expand(len(first), -1, -1, -1)
-        flow = torch.zeros_like(coordinates)
         windows = _windows(pyramid, network.corr_block.radius)
-        for _ in range(self.iterations):
-            correlation = _looked_up(pyramid, windows, coordinates + flow)
+        columns_and_rows = torch.meshgrid(torch.arange(width), torch.arange(height), indexing="xy")
+        places = torch.stack(columns_and_rows, -1).view(-1, 2).repeat(num_pairs, 1).float().to(self.device)
+        flow = torch.zeros_like(places)
+        cells = Cells(num_pairs, height, width, self.device)
+        for number in range(1, unless_auto(self.iterations, MAX_UPDATES) + 1):
+            active = cells.active
+            correlation = _looked_up(pyramid, windows, active, places[active] + flow[active])
             with autocast(self.device, self.precision):
-                motion = network.update_block.motion_encoder(_channels_last(flow), correlation)
-                for unit, share in zip(self.recurrent_units, shares, strict=True):
-                    hidden = unit(hidden, motion, share)
-                flow = flow + network.update_block.flow_head(hidden).float()
+                hidden[active], step = self.update_block(
+                    cells, hidden[active], flow[active], correlation, shares
+                )
+            flow[active] += step
+            if self.iterations == "auto" and number >= MIN_UPDATES:
+                is_changing = STRIDE_PX * step.norm(dim=1) > SETTLED_STEP_PX
+                if not cells.activate_around(is_changing, REACH_CELLS):
+                    break
         del pyramid
         with autocast(self.device, self.precision):
-            mask = None if network.mask_predictor is None else network.mask_predictor(hidden)
-        return _upsampled(flow, None if mask is None else mask.float().contiguous())
+            mask = None if network.mask_predictor is None else network.mask_predictor(cells.as_maps(hidden))
+        return _upsampled(
+            cells.as_maps(flow).contiguous(), None if mask is None else mask.float().contiguous()
+        )
 
 
 class CpuEncoder:
@@ -187,58 +206,6 @@ class CpuEncoder:
     def __call__(self, images: Float[Tensor, "B 3 H W"]) -> Float[Tensor, "B C h w"]:
         """Returns the images' feature maps at 1/8 of their size."""
         return torch.cat([self._encoder(_channels_last(image[None])) for image in images])
-
-
-class RecurrentUnit:
-    """RAFT's ConvGRU, made faster by convolving the constant context features once instead of in every update.
-
-    A convolution is linear in its input channels (hidden state, context, motion), and the context stays the same in
-    every update: a third of raft_large's gates is computed once. The two gates share one convolution.
-    """
-
-    def __init__(self, unit: Any, num_hidden: int, num_context: int):
-        self._gates_context, self._gates = _split([unit.convz, unit.convr], num_hidden, num_context)
-        self._candidate_context, self._candidate = _split([unit.convq], num_hidden, num_context)
-
-    def context_shares(self, context: Float[Tensor, "P D h w"]) -> tuple[Tensor, Tensor]:
-        """Convolves the context features; returns their terms in the GRU's gates and candidate state, with biases."""
-        context = _channels_last(context)
-        return self._gates_context(context), self._candidate_context(context)
-
-    def __call__(
-        self,
-        hidden: Float[Tensor, "P C h w"],
-        motion: Float[Tensor, "P M h w"],
-        shares: tuple[Tensor, Tensor],
-    ) -> Float[Tensor, "P C h w"]:
-        """Runs one GRU update, and returns the next hidden state."""
-        inputs = torch.cat([hidden, motion], dim=1)
-        gates = self._gates(inputs).add_(shares[0]).sigmoid_()
-        update, reset = gates.chunk(2, dim=1)
-        inputs[:, : hidden.shape[1]].mul_(reset)
-        candidate = self._candidate(inputs).add_(shares[1]).tanh_()
-        return torch.lerp(hidden, candidate, update)
-
-
-def _split(
-    convolutions: Sequence[Any], num_hidden: int, num_context: int
-) -> tuple[Callable[[Tensor], Tensor], Callable[[Tensor], Tensor]]:
-    """Fuses GRU convolutions; returns one function for the context channels and bias, one for the other channels."""
-    weight = torch.cat([convolution.weight for convolution in convolutions])
-    bias = torch.cat([convolution.bias for convolution in convolutions])
-    first_motion = num_hidden + num_context
-    context = _channels_last(weight[:, num_hidden:first_motion])
-    others = _channels_last(torch.cat([weight[:, :num_hidden], weight[:, first_motion:]], dim=1))
-    convolve = partial(F.conv2d, padding=convolutions[0].padding)
-    return partial(convolve, weight=context, bias=bias), partial(convolve, weight=others)
-
-
-def _recurrent_units(network: Any) -> list[RecurrentUnit]:
-    """Returns the update block's GRUs: raft_large has a horizontal and a vertical one, raft_small only one."""
-    block, num_hidden = network.update_block.recurrent_block, network.update_block.hidden_state_size
-    num_context = network.context_encoder.output_dim - num_hidden
-    units = [unit for unit in (block.convgru1, block.convgru2) if isinstance(unit, nn.Module)]
-    return [RecurrentUnit(unit, num_hidden, num_context) for unit in units]
 
 
 def _correlation_pyramid(
@@ -272,16 +239,18 @@ def _windows(pyramid: Sequence[Tensor], radius: int) -> list[tuple[Tensor, Tenso
 
 
 def _looked_up(
-    pyramid: Sequence[Tensor], windows: Sequence[tuple[Tensor, Tensor]], indices: Float[Tensor, "P 2 h w"]
-) -> Float[Tensor, "P M h w"]:
-    """Looks up each pixel's correlation with the window around its current match, at all levels; channels last."""
-    num_pairs, _, height, width = indices.shape
-    centres = indices.permute(0, 2, 3, 1).reshape(-1, 2, 1, 1)
+    pyramid: Sequence[Tensor],
+    windows: Sequence[tuple[Tensor, Tensor]],
+    active: Tensor | slice,
+    matches: Float[Tensor, "N 2"],
+) -> Float[Tensor, "N K"]:
+    """Looks up each active cell's correlation with the window around its current match, at all levels."""
+    centres = matches[:, :, None, None]
     found = []
     for volume, (scale, around) in zip(pyramid, windows, strict=True):
         grid = (centres * scale + around).permute(0, 2, 3, 1)  # with x and y last, the sum is not vectorised
-        found.append(_sampled(volume, grid).view(num_pairs, height, width, -1))
-    return torch.cat(found, -1).permute(0, 3, 1, 2)
+        found.append(_sampled(volume[active], grid).flatten(1))
+    return torch.cat(found, 1)
 
 
 def _sampled(volume: Tensor, grid: Tensor) -> Tensor:

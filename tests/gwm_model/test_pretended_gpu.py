@@ -180,11 +180,13 @@ def test_learning_from_photographs() -> None:
     torch.testing.assert_close(*on_both(learned), rtol=1e-3, atol=1e-4)
 
 
-def test_optical_flow() -> None:
+def test_optical_flow(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gwm_model.flow.raft.MIN_UPDATES", 1)
+    monkeypatch.setattr("gwm_model.flow.raft.MAX_UPDATES", 2)
     network, video = raft_small(), frames(3)
 
     def estimated(device: str) -> list[torch.Tensor]:
-        raft = Raft(deepcopy(network), iterations=2, device=device, precision="float32")
+        raft = Raft(deepcopy(network), iterations="auto", device=device, precision="float32")
         flow = [*raft(video, [(0, 1), (1, 2)])]
         assert [(each.shape, each.device.type) for each in flow] == [((2, 64, 96), device)] * 2
         return [each.cpu() for each in flow]

@@ -88,7 +88,9 @@ def test_the_installed_commands_need_no_checkout(wheel: Path, tmp_path: Path) ->
     assert values_page.is_file()
     assert folder in values_page.parents
     assert run("gwm", "schema", "train") == schema_json("train")
-    assert "iterations: 6" in run("gwm", "prepare", "--config", "conf/demo/prepare.yaml", "--print-config")
+    assert "short_side_px: 160" in run(
+        "gwm", "prepare", "--config", "conf/demo/prepare.yaml", "--print-config"
+    )
     assert "instance_steps: 0" in run("gwm", "train", "--config", "conf/demo/train.yaml", "--print-config")
     examples = [
         shutil.copy(PROJECT / "infra/examples" / name, tmp_path)

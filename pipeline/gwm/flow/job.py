@@ -62,11 +62,20 @@ def flow_job(config: PrepareConfig, videos: JobInputs) -> Job[PrepareConfig]:
     if not config.estimate_flow.has_network:
         config = replace(config, device="cpu")
     existing = read_record(config.output)
+    config = _with_original_iterations(config, existing)
     even_sampling_px = _even_sampling_px(config, videos, existing)
     contents: dict[str, Scalar] = {"even_sampling_px": even_sampling_px} if even_sampling_px else {}
     contents |= own_network_values(config.estimate_flow)
     job = resolve("prepare", config, existing, contents, sources=videos)
     return job.without("max_frames")  # a larger budget adds to the same output
+
+
+def _with_original_iterations(config: PrepareConfig, existing: DatasetRecord | None) -> PrepareConfig:
+    """Returns the config with an existing output's number of RAFT's updates, unless the user has given one."""
+    recorded = existing.number("estimate_flow.iterations") if existing else 0
+    if not recorded or config.estimate_flow.iterations != "auto":
+        return config
+    return replace(config, estimate_flow=replace(config.estimate_flow, iterations=recorded))
 
 
 def _even_sampling_px(config: PrepareConfig, videos: JobInputs, existing: DatasetRecord | None) -> int:

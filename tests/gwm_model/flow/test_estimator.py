@@ -105,6 +105,62 @@ def test_all_pairs_equal_torchvision_pair_by_pair(name: str, weights: Path) -> N
                 torch.testing.assert_close(flow[t], expected, atol=1e-3, rtol=0)
 
 
+@pytest.mark.parametrize("name", ["raft_small", pytest.param("raft_large", marks=pytest.mark.variant)])
+def test_flow_that_never_settles_gets_twelve_updates(
+    name: str, random_weights: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(raft, "SETTLED_STEP_PX", -1)
+    frames = textured_clip(2, 128, 136, dx=2)
+    by_cells, whole = (
+        load_flow_estimator(name, random_weights[name], iterations, precision="float32")(frames)
+        for iterations in ("auto", 12)
+    )
+    torch.testing.assert_close(by_cells, whole, atol=1e-3, rtol=1e-3, equal_nan=True)
+
+
+def with_fast_square(frames: torch.Tensor) -> torch.Tensor:
+    """Two frames with a square of 20 px at row 52 and column 40, which moves 24 px to the right."""
+    square = textured_clip(1, 20, 20)[0].flip(0) // 2
+    frames = frames.clone()
+    frames[0, :, 52:72, 40:60] = square
+    frames[1, :, 52:72, 64:84] = square
+    return frames
+
+
+@needs_weights
+def test_a_small_fast_object_gets_the_updates_that_the_background_does_not_need(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    frames = with_fast_square(textured_clip(2, 128, 192, dx=1))
+    look_up, updated_cells = raft._looked_up, []
+
+    def counted(*arguments: torch.Tensor) -> torch.Tensor:
+        updated_cells.append(len(arguments[-1]))
+        return look_up(*arguments)
+
+    def error_px(**options: int) -> float:
+        estimator = load_flow_estimator("raft_large", str(LARGE_WEIGHTS), precision="float32", **options)
+        flow = estimator(frames, gaps=(1,))[1][0, :, 54:70, 42:58]
+        return float((flow - torch.tensor([24, 0]).view(2, 1, 1)).norm(dim=0).mean())
+
+    monkeypatch.setattr(raft, "_looked_up", counted)
+    assert error_px(iterations=3) > 1.5
+    num_cells = updated_cells[0]
+    assert updated_cells == [num_cells] * 3
+    updated_cells.clear()
+    assert error_px() < 0.75  # twelve updates everywhere leave 0.6
+    assert sum(updated_cells) < 4 * num_cells
+
+
+@needs_weights
+def test_a_pair_that_settles_early_has_the_same_flow_beside_one_that_does_not() -> None:
+    slow = textured_clip(2, 128, 128, dx=1)
+    estimator = load_flow_estimator("raft_small", str(SMALL_WEIGHTS), precision="float32")
+    together = estimator(torch.cat([slow, with_fast_square(slow)]), gaps=(1,), only=[0, 2])[1]
+    alone = [estimator(frames, gaps=(1,))[1][0] for frames in (slow, with_fast_square(slow))]
+    torch.testing.assert_close(together, torch.stack(alone), atol=1e-3, rtol=0)
+
+
 @pytest.mark.parametrize("name", ["dis", "raft_small", "raft_large"])
 @pytest.mark.parametrize(("dx", "dy"), [(2, 0), (0, 2)])
 def test_convention_right_is_plus_x_down_is_plus_y_and_a_gap_of_two_sees_twice_the_motion(

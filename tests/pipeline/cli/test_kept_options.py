@@ -4,6 +4,7 @@ import shutil
 from pathlib import Path
 from typing import Any
 
+import pyarrow.parquet as pq
 import pytest
 
 from gwm.cli.command_line import left_out, read_command_line, read_config
@@ -88,6 +89,22 @@ def test_options_are_kept_when_the_inputs_have_moved() -> None:
     Path("scenes").rename("moved")
     assert read_command_line("prepare", None, ["moved", *words]).max_frames == 2
     assert read_command_line("prepare", None, ["videos", *words]).max_frames is None
+
+
+@pytest.mark.parametrize("iterations", [12, 6, "auto"])
+def test_flow_keeps_its_iterations_and_refuses_others(
+    iterations: int | str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    words = ["prepare", "scenes", "flow", "estimate_flow.estimator=dis", "decode.short_side_px=32"]
+    words.append("tracking.uri=none")
+    assert main([*words, "max_frames=2", f"estimate_flow.iterations={iterations}"]) == 0
+    assert main([*words, "max_frames=4"]) == 0
+    flow = Dataset.read("flow", kind="flow")
+    assert len(flow.table()) == 4
+    made_with = {pq.read_schema(shard).metadata[b"iterations"] for shard in Path("flow/shards").iterdir()}
+    assert made_with == {str(iterations).encode()}
+    assert main([*words, "estimate_flow.iterations=4"]) != 0
+    assert f"with estimate_flow.iterations={iterations}, not 4" in capsys.readouterr().err
 
 
 def test_the_options_that_jobs_once_shared_stay_with_those_jobs(tmp_path: Path) -> None:

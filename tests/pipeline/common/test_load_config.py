@@ -187,7 +187,7 @@ MASKFORMER_AS_RESOLVED = (
 @pytest.mark.parametrize(
     ("cls", "words", "pinned"),
     [
-        (PrepareConfig, ["videos=a"], "e4795c99cbe8f98ca8b8068af9c6145a"),
+        (PrepareConfig, ["videos=a", "estimate_flow.iterations=12"], "e4795c99cbe8f98ca8b8068af9c6145a"),
         (TrainConfig, ["flow=a", *MASKFORMER_AS_RESOLVED], "d4c1bb16230496a01caeca12fd3ed843"),
         (
             SegmentConfig,

@@ -143,7 +143,7 @@ def test_metadata_says_how_the_shard_was_made(make_video, stages):
         b"gaps": b"[2, -1]",
         b"flow_scale": b"64",
         b"estimator": b"dis",
-        b"iterations": b"12",
+        b"iterations": b"auto",
         b"height_px": b"48",
         b"width_px": b"64",
     }
