@@ -14,6 +14,8 @@ from torch.nn import functional as F
 
 Shares = tuple[Float[Tensor, "M G"], Float[Tensor, "M C"]]
 """The terms of the context features in a GRU's gates and in its candidate state, for all cells."""
+DENSE_SHARE = 0.75
+"""With a larger share of active cells, as in a time-lapse, it is faster to convolve all than to gather neighbours."""
 
 
 def as_rows(maps: Float[Tensor, "P C h w"]) -> Float[Tensor, "M C"]:
@@ -60,9 +62,11 @@ class Cells:
     def _convolved(self, convolution: nn.Conv2d, values: Float[Tensor, "N C"]) -> Float[Tensor, "N D"]:
         if isinstance(self.active, slice):
             self._inputs[convolution] = F.pad(values, (0, 0, 1, 0))
-            return as_rows(convolution(self.as_maps(values)))
+        else:
+            self._inputs[convolution][1:][self.active] = values
         inputs = self._inputs[convolution]
-        inputs[1:][self.active] = values
+        if len(values) > DENSE_SHARE * len(inputs):
+            return as_rows(convolution(self.as_maps(inputs[1:])))[self.active]
         neighbourhoods = F.embedding(self._neighbours(*convolution.kernel_size), inputs)
         weight = convolution.weight.permute(0, 2, 3, 1)
         return F.linear(neighbourhoods.flatten(1), weight.flatten(1), convolution.bias)

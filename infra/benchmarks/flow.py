@@ -1,9 +1,12 @@
 """Optical flow beside torchvision's own way, which passes both frames of every pair through the whole network."""
 
 import time
+from collections import defaultdict
+from collections.abc import Mapping
 from functools import partial
-from itertools import islice
-from statistics import fmean
+from itertools import islice, product
+from statistics import fmean, median
+from typing import NamedTuple
 
 import av
 import numpy as np
@@ -23,6 +26,25 @@ FRAMES, UPDATES = 4, 12
 FEWER_UPDATES = 6
 """Those of conf/paper/cpu/prepare.yaml."""
 SCORED_FRAME = 15
+PASTED_SIDES_PX = (12, 28)
+PASTED_SPEEDS_PX = {"fast": (8, 30), "slow": (0.25, 1)}
+"""The ranges of the sizes and speeds of the squares whose flow is known."""
+SUBPIXELS = 4
+"""They are pasted into frames that are so many times as large."""
+
+
+class Square(NamedTuple):
+    """An object that was pasted into three frames."""
+
+    kind: str
+    pixels: tuple[slice, ...]
+    """Its index in the middle frame's flow."""
+    velocity_px: torch.Tensor
+
+    def error_px(self, flows: Mapping[int, torch.Tensor]) -> float:
+        """Returns the mean end-point error on it of the middle frame's flows, which are given by gap."""
+        errors = [flow[0][self.pixels] - gap * self.velocity_px for gap, flow in flows.items()]
+        return float(torch.stack(errors).norm(dim=1).mean())
 
 
 @torch.inference_mode()
@@ -90,6 +112,53 @@ def with_fewer_updates() -> None:
     report("flow", case, "points of outline J lost", their_j - our_j, at_most=1, **rounded(gwm_j=our_j))
 
 
+def with_squares(sequence: str, random: np.random.Generator) -> tuple[torch.Tensor, list[Square]]:
+    """Returns three frames of 240 x 432 with three fast squares above three slow ones, all cut from the first frame."""
+    frames = read_frames(davis_frames(sequence, 3), SUBPIXELS * 240, SUBPIXELS * 432)
+    textures = frames[0, ::-2, ::-2].copy()
+    squares = []
+    for (top, kind), left in product(((60, "fast"), (170, "slow")), (60, 200, 340)):
+        side = int(random.integers(*PASTED_SIDES_PX))
+        angle = random.uniform(0, 2 * np.pi)
+        speed = SUBPIXELS * random.uniform(*PASTED_SPEEDS_PX[kind])
+        dx, dy = round(speed * np.cos(angle)), round(speed * np.sin(angle))
+        large = SUBPIXELS * side
+        texture = textures[top : top + large, 2 * left : 2 * left + large]
+        for gap, frame in zip((-1, 0, 1), frames, strict=True):
+            y, x = SUBPIXELS * top + gap * dy, SUBPIXELS * left + gap * dx
+            frame[y : y + large, x : x + large] = texture
+        pixels = np.s_[:, top : top + side, left : left + side]
+        squares.append(Square(kind, pixels, torch.tensor([dx, dy]).view(2, 1, 1) / SUBPIXELS))
+    small = np.stack([resize_image(frame, 240, 432) for frame in frames])
+    return torch.from_numpy(small).permute(0, 3, 1, 2).contiguous(), squares
+
+
+def until_settled() -> None:
+    """Prints the default's time for a frame, and its error on small objects, against twelve updates everywhere."""
+    weights = str(DATA / "weights" / WEIGHTS["raft_large"])
+    estimators = (
+        load_flow_estimator("raft_large", weights, UPDATES),
+        load_flow_estimator("raft_large", weights),
+    )
+    random = np.random.default_rng(0)
+    seconds = []
+    errors_px = defaultdict(list)
+    for sequence in sorted((DATA / "DAVIS2016/JPEGImages/480p").iterdir()):
+        frames, squares = with_squares(sequence.name, random)
+        calls = (partial(estimator, frames, only=[1]) for estimator in estimators)
+        compared = side_by_side(*calls, rounds=1, warmup=0, clock=time.process_time)
+        seconds.append((compared.reference_s, compared.ours_s))
+        for square in squares:
+            errors_px[square.kind].append([*map(square.error_px, (compared.expected, compared.result))])
+    case = f"raft_large, the default against {UPDATES} updates, frames of {len(seconds)} videos"
+    fixed_s, default_s = np.mean(seconds, 0)
+    report("flow", case, "CPU time", default_s / fixed_s, at_most=0.65, **rounded(default_s=default_s))
+    for kind, of_squares in errors_px.items():
+        fixed_px, default_px = np.mean(of_squares, 0)
+        details = rounded(default_px=default_px, median_ratio=median(new / old for old, new in of_squares))
+        report("flow", case, f"error on small, {kind} objects", default_px / fixed_px, at_most=1.1, **details)
+
+
 def beside_torchvision(name: str, precision: Precision) -> tuple[float, dict[str, float]]:
     """Returns how many times as fast as torchvision's gwm's RAFT is, with both CPU times; their flows must agree."""
     keep_memory()  # as a job's workers do
@@ -106,8 +175,9 @@ def beside_torchvision(name: str, precision: Precision) -> tuple[float, dict[str
 
 
 def main() -> None:
-    """Prints a row for each network, and two for fewer updates."""
+    """Prints a row for each network, and those for fewer updates."""
     keep_memory()
+    until_settled()
     with_fewer_updates()
     for name in WEIGHTS:
         ratio, details = beside_torchvision(name, "auto")

@@ -183,6 +183,7 @@ def test_learning_from_photographs() -> None:
 def test_optical_flow(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gwm_model.flow.raft.MIN_UPDATES", 1)
     monkeypatch.setattr("gwm_model.flow.raft.MAX_UPDATES", 2)
+    monkeypatch.setattr("gwm_model.flow.raft_updates.DENSE_SHARE", 1)
     network, video = raft_small(), frames(3)
 
     def estimated(device: str) -> list[torch.Tensor]:

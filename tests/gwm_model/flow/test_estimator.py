@@ -11,7 +11,7 @@ import torch
 from safetensors.torch import save_file
 from torchvision.models.optical_flow import Raft_Small_Weights, raft_large, raft_small
 
-from gwm_model.flow import raft
+from gwm_model.flow import raft, raft_updates
 from gwm_model.flow.estimator import load_flow_estimator
 from gwm_model.flow.ptlflow_networks import load_network
 from gwm_model.flow.raft_weights import load_raft_network
@@ -109,13 +109,15 @@ def test_all_pairs_equal_torchvision_pair_by_pair(name: str, weights: Path) -> N
 def test_flow_that_never_settles_gets_twelve_updates(
     name: str, random_weights: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    def flow(**options: int) -> torch.Tensor:
+        estimator = load_flow_estimator(name, random_weights[name], precision="float32", **options)
+        return estimator(textured_clip(2, 128, 136, dx=2), gaps=(1,))[1][0]
+
+    of_twelve = flow(iterations=12)
     monkeypatch.setattr(raft, "SETTLED_STEP_PX", -1)
-    frames = textured_clip(2, 128, 136, dx=2)
-    by_cells, whole = (
-        load_flow_estimator(name, random_weights[name], iterations, precision="float32")(frames)
-        for iterations in ("auto", 12)
-    )
-    torch.testing.assert_close(by_cells, whole, atol=1e-3, rtol=1e-3, equal_nan=True)
+    torch.testing.assert_close(flow(), of_twelve, atol=1e-3, rtol=1e-3)
+    monkeypatch.setattr(raft_updates, "DENSE_SHARE", 1)
+    torch.testing.assert_close(flow(), of_twelve, atol=1e-3, rtol=1e-3)
 
 
 def with_fast_square(frames: torch.Tensor) -> torch.Tensor:
