@@ -121,7 +121,7 @@ def _refine_by_tracking(
     if is_found.sum() < MIN_POINTS:
         return None, 0.0
     correction, inliers = cv2.findHomography(
-        corners[is_found], tracked[is_found], cv2.RANSAC, TRACKED_INLIER_PX, maxIters=300
+        corners[is_found], tracked[is_found], cv2.USAC_FAST, TRACKED_INLIER_PX, maxIters=300
     )
     if correction is None or inliers.sum() < MIN_POINTS:
         return None, 0.0
