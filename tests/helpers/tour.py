@@ -141,6 +141,7 @@ def watched_labelling(tour: Tour) -> Iterator[None]:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(label_job, "UNIT_FRAMES", 1)
+        patch.setattr(label_job, "is_one_machine", lambda _: False)  # which may do without the stage
         patch.setattr(feed, "PAGE_S", float("inf"))  # or a busy machine would end a page early
         patch.setattr(feed.Feed, "note_result", noted)
         patch.setattr(on_ray, "train_on_ray", train)

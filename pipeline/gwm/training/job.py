@@ -39,7 +39,7 @@ from gwm.tracking.registered_model import copy_segmenter, is_builtin, is_named, 
 from gwm.training.held_out import Baselines
 from gwm.training.initial import initial_segmenter
 from gwm.training.instance_labels import load_sam_for_labels
-from gwm.training.label_job import compute_labels
+from gwm.training.label_job import compute_labels, pays_to_label_ahead
 from gwm.training.log import Listener, TrainingLog
 from gwm.training.loop import TrainJob, published_state, train_worker
 from gwm.training.prior import builtin_beside, fit_prior
@@ -359,7 +359,7 @@ def train_segmenter(run: Run, training: TrainingPlan) -> TrainingState:
             if running.executor.on_ray:
                 from gwm.training.on_ray import train_on_ray
 
-                if training.segmenter.residual_head is not None:
+                if training.segmenter.residual_head is not None and pays_to_label_ahead(job.config):
                     compute_labels(work, training.segmenter)
                 train_on_ray(work)
             else:

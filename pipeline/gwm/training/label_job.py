@@ -1,6 +1,7 @@
 """On Ray, a training's pseudo-labels are computed before its workers start: each once, and on all CPUs of the cluster.
 
-This costs a second backbone pass, which is cheap on a GPU. Without Ray, labels are made while training.
+This costs a second backbone pass, which is cheap on a GPU. Workers that have most of the only machine's CPUs, and no
+GPU, make their labels while training, as does a training without Ray.
 """
 
 import math
@@ -14,6 +15,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from gwm.common.local_ray import is_one_machine
 from gwm.common.placement import ClusterPlacement, StagePlacement, TaskPlacement
 from gwm.config import TrainConfig
 from gwm.engine.executor import Executor
@@ -131,6 +133,15 @@ class LabelFrames(Stage[FramesToLabel, FramesToLabel]):
                 unit.labels[frame_id] = encode_label(label)
         unit.cues = None
         yield unit
+
+
+def pays_to_label_ahead(config: TrainConfig) -> bool:
+    """Returns whether the label stages are worth their second backbone pass: with a GPU, or with more CPUs."""
+    at = ClusterPlacement(address=config.placement.address)
+    worker = config.placement.train_worker
+    if worker.num_gpus or not is_one_machine(at):
+        return True
+    return num_cpus_at(at) > 2 * config.num_workers * (worker.num_cpus or 1.0)
 
 
 def compute_labels(job: TrainJob, segmenter: Segmenter) -> None:

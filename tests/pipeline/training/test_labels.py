@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 
-from gwm.common.placement import TrainPlacement
+from gwm.common.placement import TrainPlacement, WorkerPlacement
 from gwm.config import TrainConfig
 from gwm.extras.demo.scenes import write_video
 from gwm.formats.checkpoints import CHECKPOINTS, Checkpoints, TrainingState
@@ -105,6 +105,19 @@ def test_the_label_stage_takes_as_many_gpus_as_its_cores_can_feed(
     monkeypatch.setattr(label_job, "num_cpus_at", lambda _: num_cpus)
     config = TrainConfig(flow="", output="", num_workers=8, placement=TrainPlacement())
     assert label_job.num_gpu_workers(config) == num_gpus
+
+
+@pytest.mark.parametrize(
+    ("num_cpus", "num_gpus", "address", "pays"),
+    [(8, 0, None, False), (64, 0, None, True), (8, 1, None, True), (8, 0, "auto", True)],
+)
+def test_workers_with_all_cpus_and_no_gpu_make_their_own_labels(
+    num_cpus: int, num_gpus: int, address: str | None, pays: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(label_job, "num_cpus_at", lambda _: num_cpus)
+    placement = TrainPlacement(address=address, train_worker=WorkerPlacement(num_cpus=4, num_gpus=num_gpus))
+    config = TrainConfig(flow="", output="", num_workers=2, placement=placement)
+    assert label_job.pays_to_label_ahead(config) == pays
 
 
 def label(value: int) -> bytes:
