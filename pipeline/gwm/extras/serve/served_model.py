@@ -7,8 +7,10 @@ This is the model's loader module: MLflow imports it from the copy of gwm's two 
 import base64
 import binascii
 import json
+import sys
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -129,6 +131,7 @@ def _png(mask: MaskRow) -> str:
 
 def _load_pyfunc(data_path: str, model_config: Mapping[str, Scalar] | None = None) -> ServedModel:
     """Loads the model in `data_path` for MLflow. `model_config` holds the options logged or given at load time."""
+    _forget_unused_code(data_path)
     values = served_values() | dict(model_config or {})
     # MLflow stores a list of numbers as its JSON text.
     lists = {
@@ -137,3 +140,13 @@ def _load_pyfunc(data_path: str, model_config: Mapping[str, Scalar] | None = Non
         if isinstance(value, str) and value.startswith("[")
     }
     return ServedModel(single_image_config(values | lists | {"model": data_path}))
+
+
+def _forget_unused_code(data_path: str) -> None:
+    """Takes the model's copy of gwm off `sys.path` again, if the program has imported another gwm before.
+
+    MLflow has put it first, so the processes that decode images would run another version than this one.
+    """
+    code = Path(data_path).resolve().parent.parent / "code"
+    if not Path(__file__).resolve().is_relative_to(code):
+        sys.path[:] = [folder for folder in sys.path if Path(folder).resolve() != code]

@@ -1,4 +1,5 @@
 import base64
+import shutil
 import subprocess
 import sys
 from dataclasses import replace
@@ -110,6 +111,18 @@ def test_the_same_image_has_the_same_mask_everywhere(
     stage.load("cpu", 1)
     (scored,) = map(stage.score, plan_scores(config, read_layout("images", str(data)), None))
     assert [scores["j_label_free"] for scores in scored.scores] == [1.0]
+
+
+def test_the_code_of_another_version_inside_a_model_is_not_mixed_with_ours(
+    tiny_model: str, images: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    data = shutil.copytree(tiny_model, tmp_path / "logged/data/segmenter")
+    (package := tmp_path / "logged/code/gwm").mkdir(parents=True)
+    (package / "__init__.py").write_text("raise ImportError('an earlier version')")
+    monkeypatch.syspath_prepend(package.parent)  # as MLflow does
+    monkeypatch.setattr("gwm.inputs.sandbox._idle", {})
+    (answer,) = _load_pyfunc(str(data)).predict({"image": [(images / "png.png").read_bytes()]})
+    assert (answer["error"], answer["width_px"]) == (None, 90)
 
 
 def test_a_served_model_answers_what_segment_writes(segment_stages: Any, images: Path) -> None:
