@@ -1,7 +1,7 @@
 """The stage that scores units of ground truth, and its form that runs models to do so.
 
 `gwm evaluate`, and the validations of `gwm train` and `gwm distill`, differ only in how they load their models, and
-in whether a unit has true masks (`score_model.py`) or true objects (`objects/stages.py`).
+in what a unit has: true masks (`score_model.py`), true objects (`objects/stages.py`) or flow (`unlabelled/`).
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -21,8 +21,9 @@ from gwm.engine.resolve import for_workers
 from gwm.engine.run import SharedOptions, open_run
 from gwm.engine.workload import Workload
 from gwm.extras.evaluate.plan import evaluation_job
+from gwm.extras.evaluate.scoring_stage import score_units
 from gwm.extras.evaluate.table import write_scores
-from gwm.extras.evaluate.unlabelled.score_video import ScoredVideo, ScoreVideo, VideoToScore
+from gwm.extras.evaluate.unlabelled.score_video import ScoredVideo, VideoToScore, model_stage
 from gwm.formats import ownership
 from gwm.formats.flow_reader import FlowDataset, open_training_flow
 from gwm.formats.gain import gain_in_words, gain_interval, gain_metrics
@@ -68,21 +69,17 @@ def evaluate_on_flow(config: EvaluateConfig) -> dict[str, Any]:
             "scores would say nothing of new ones: run gwm prepare on other videos."
         )
     num_frames = max(MIN_FRAMES_OF_A_VIDEO, math.ceil(MAX_FRAMES / flow.num_recordings()))
-    left = {unit.source: unit for unit in _units(new_flow, num_frames)}
+    units = [*_units(new_flow, num_frames)]
     num_left_out = flow.num_recordings() - new_flow.num_recordings()
 
-    stage = ScoreVideo(for_workers(job), model)
-    workload = Workload.of_frames(len(left) * num_frames)
+    stage = model_stage(for_workers(job), model)
+    workload = Workload.of_frames(len(units) * num_frames)
     with open_run(job, SharedOptions.of(config), workload) as run:
-        with run.start(job, workload, unit="videos", total=len(left)) as running:
+        with run.start(job, workload, unit="videos", total=len(units)) as running:
             link_scored(run.logger, job)
             for part in flow.parts():
                 run.logger.log_dataset(part.dataset.url, part.shards, context="evaluation")
-            scored = list[ScoredVideo]()
-            for video in running.executor.run([stage], lambda: [*left.values()]):
-                scored.append(video)
-                del left[video.source]
-                running.progress.advance()
+            scored = score_units(running.executor, stage, units, lambda _unit: running.progress.advance())
             moving = sorted(video for video in scored if video.frames)
             if not moving:
                 raise GwmError(

@@ -1,7 +1,8 @@
-"""The stage that compares a model and the built-in one with the pseudo-labels of a video."""
+"""Compares a model and the built-in one with the pseudo-labels of a video."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -9,10 +10,9 @@ import torch
 from torch import Tensor
 
 from gwm.common.errors import as_gwm_error
-from gwm.common.torch_setup import set_up_torch
 from gwm.config import EvaluateConfig, TrainConfig
 from gwm.engine.job import Job
-from gwm.engine.stage import Stage
+from gwm.extras.evaluate.scoring_stage import PredictAndScore
 from gwm.formats.flow_reader import FlowDataset
 from gwm.formats.model import Model, builtin_segmenter, fresh_segmenter, open_predictor
 from gwm.media.pictures import covered_shares
@@ -25,6 +25,7 @@ from gwm_model.config import SegmenterConfig
 from gwm_model.cores import in_lists
 from gwm_model.images import Image, anchor_positions
 from gwm_model.inference.predictor import Predictor
+from gwm_model.networks.segmenter import Segmenter
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,30 +57,29 @@ class ScoredVideo(NamedTuple):
     """The first of them under its pseudo-label and both masks, for the report."""
 
 
-class ScoreVideo(Stage[VideoToScore, ScoredVideo]):
+def model_stage(job: Job[EvaluateConfig], model: Model) -> PredictAndScore[VideoToScore, ScoredVideo]:
+    """Returns the stage that scores a model on recordings. It loads the built-in model here, so that no worker does."""
+    untrained = fresh_segmenter(SegmenterConfig(architecture="residual")).eval()
+    load = partial(VideoScorer, job.config, model, builtin_segmenter(), untrained)
+    return PredictAndScore(load, VideoScorer.score)
+
+
+class VideoScorer:
     """Scores a model on a recording, whose pseudo-labels are those of a default training, whatever the model is."""
 
-    has_network = True
-
-    def __init__(self, job: Job[EvaluateConfig], model: Model) -> None:
-        """Loads the built-in model here, so that no worker downloads weights."""
-        self._config = job.config
-        self._model = model
-        self._builtin = builtin_segmenter()
-        self._untrained = fresh_segmenter(SegmenterConfig(architecture="residual")).eval()
+    def __init__(
+        self, config: EvaluateConfig, model: Model, builtin: Segmenter, untrained: Segmenter, device: str
+    ) -> None:
+        self._config = config
+        self._untrained = untrained.to(device)
         self._training = TrainConfig(flow="", output="", num_steps=1)
-
-    def load(self, device: str, num_threads: int) -> None:
-        """Moves the networks to the device."""
-        set_up_torch(num_threads, device)
-        self._untrained.to(device)
-        models = Model.of(self._builtin, "", ""), self._model
         self._predictors = [
-            open_predictor(self._config, model, device).with_options(with_instances=False) for model in models
+            open_predictor(config, each, device).with_options(with_instances=False)
+            for each in (Model.of(builtin, "", ""), model)
         ]
 
-    def work(self, unit: VideoToScore) -> Iterator[ScoredVideo]:
-        """Labels and segments a recording's frames, and yields their overlaps."""
+    def score(self, unit: VideoToScore) -> ScoredVideo:
+        """Labels and segments a recording's frames, and returns their overlaps."""
         with nameless_file(None) as file, as_gwm_error(FloatingPointError, f"{unit.source} cannot be scored"):
             loader = BatchLoader(unit.flow, self._untrained, SampleCache(file, max_bytes=0), self._training)
             ids = anchor_positions(unit.flow.num_frames, unit.num_frames)
@@ -95,7 +95,7 @@ class ScoreVideo(Stage[VideoToScore, ScoredVideo]):
             for frame in frames
         ]
         is_shown = frames and self._config.report.num_samples
-        yield ScoredVideo(unit.source, overlaps, frames[0].pictures() if is_shown else [])
+        return ScoredVideo(unit.source, overlaps, frames[0].pictures() if is_shown else [])
 
     def _compare(self, loader: BatchLoader, ids: list[int]) -> Iterator[ComparedFrame]:
         """Yields the masks of those of some frames in which something moves."""
