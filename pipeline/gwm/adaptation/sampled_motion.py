@@ -29,11 +29,13 @@ from gwm_model.learning.labeller import SCALE, as_label, label_logits, prior_of
 from gwm_model.learning.pseudo_labels import SURE
 from gwm_model.networks.backbone import weights_from_environment
 from gwm_model.networks.hub import cached_dinov2
+from gwm_model.networks.precision import autocast, inference_precision
 from gwm_model.networks.segmenter import Segmenter, general_segmenter
 from gwm_model.postprocessing.components import split_components
 from gwm_model.scene.alignment import NOISE_LEVELS
 from gwm_model.scene.background import Background, NumberedFrame, temporal_variation
 
+CPU = torch.device("cpu")
 BACKGROUND_FRAMES = 12
 PATCH_PX, CELLS = 14, 4
 INPUTS = InputSize((252, 448), PATCH_PX)
@@ -141,12 +143,14 @@ def sample_motion(
     }
     variation = temporal_variation(np.stack([small[at].picture for at in spread]))
     general = segmenter.general_probe()
+    precision = inference_precision(segmenter, CPU, "auto")
     for at in chosen:
         if any(find_cuts([images[at], images[at + 1]])):
             continue
         pair = torch.from_numpy(np.stack([images[at], images[at + 1]])).permute(0, 3, 1, 2)
         flow = next(DisFlow()(pair, [(0, 1)])).numpy()[None]
-        maps = [] if general is None else segmenter.features(pair[:1] / 255.0)
+        with autocast(CPU, precision):
+            maps = [] if general is None else segmenter.features(pair[:1] / 255.0)
         background = Background.around(small[at], [small[other] for other in spread if other != at], [])
         logits, _ = label_logits(
             small[at].picture, background, variation, flow, prior_of(general, maps, grid)
