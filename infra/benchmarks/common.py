@@ -6,7 +6,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain, cycle, islice
 from pathlib import Path
@@ -204,13 +204,17 @@ def read_frames(paths: list[Path], height_px: int, width_px: int) -> npt.NDArray
 
 def write_video(path: Path, repeats: int) -> None:
     """A DAVIS sequence as H.264 at 480 x 854, over and over, a keyframe every 2 seconds."""
-    frames = read_frames(davis_frames("blackswan"), 480, 854)
+    encode(path, [*read_frames(davis_frames("blackswan"), 480, 854)] * repeats)
+
+
+def encode(path: Path, frames: Sequence[np.ndarray] | np.ndarray) -> None:
+    """Writes RGB frames as H.264, with a keyframe every 2 seconds."""
     with av.open(str(path), "w") as container:
         stream: Any = container.add_stream("libx264", rate=25, options={"g": "50", "preset": "fast"})
-        stream.width, stream.height, stream.pix_fmt = 854, 480, "yuv420p"
-        for _ in range(repeats):
-            for frame in frames:
-                container.mux(stream.encode(av.VideoFrame.from_ndarray(frame, format="rgb24")))
+        stream.height, stream.width = frames[0].shape[:2]
+        stream.pix_fmt = "yuv420p"
+        for frame in frames:
+            container.mux(stream.encode(av.VideoFrame.from_ndarray(frame, format="rgb24")))
         container.mux(stream.encode())
 
 

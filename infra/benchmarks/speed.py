@@ -2,9 +2,9 @@
 
     GWM_EARLIER=CHECKOUT python infra/benchmarks/speed.py WORK [CASE ...] [--videos FOLDER]
 
-The cases are training, backbone, masks, ways, flow, ray_data and demo. Times are CPU seconds of all of a command's
-processes. Where it has many items, they are those of each further item: the difference of two runs. `masks` and `ways`
-use the models that `training` leaves in WORK.
+The targets hold beside 0.2.0. The cases are training, photographs, frames, ways, flow, ray_data and demo. Times are CPU
+seconds of all of a command's processes. Where it has many items, they are those of each further item: the difference of
+two runs. `photographs`, `frames` and `ways` use the models that `training` leaves in WORK.
 """
 
 import argparse
@@ -23,10 +23,12 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
+import cv2
+import numpy as np
 import psutil
 import requests
 from commands import RAY_DATA_PEER, photographs
-from common import DATA, EARLIER, mosaics, report, rounded
+from common import DATA, EARLIER, davis_frames, encode, mosaics, read_frames, report, rounded
 from flow import UPDATES, WEIGHTS, beside_torchvision
 
 from gwm.common.local_ray import keep_ray_to_this_machine
@@ -41,9 +43,9 @@ WITHOUT_RAY = "import sys; sys.modules['ray'] = None; from gwm.cli.main import m
 POLL_S, LISTING_S = 0.1, 1.0
 """How often a command's processes are read, and how often they are listed, which takes far longer."""
 NUM_PHOTOGRAPHS, NUM_FULL_HD = 100, 50
-SHORT_VIDEO, LONG_VIDEO = "dog-agility", "tennis"
-"""Two videos with a moving camera, of 25 and of 70 frames."""
-FURTHER_FRAMES = 70
+SEQUENCES = DATA / "DAVIS2016/JPEGImages/480p"
+"""Validation sequences of DAVIS, on which no value of gwm's keyframes was chosen."""
+FEW_FRAMES = 5
 
 
 @dataclass(frozen=True)
@@ -112,6 +114,27 @@ def further_seconds(few: Sequence[Cost], more: Sequence[Cost], num_further: int)
     return [(long.cpu_s - short.cpu_s) / num_further for short, long in zip(few, more, strict=False)]
 
 
+def sequence(name: str, size_px: tuple[int, int] = (480, 854)) -> np.ndarray:
+    """Returns the frames of a sequence of DAVIS."""
+    return read_frames(davis_frames(name), *size_px)
+
+
+def at_60_fps(frames: np.ndarray) -> np.ndarray:
+    """Interpolates frames of 24 a second along their motion, as a stand-in for a phone's video."""
+    estimator = cv2.DISOpticalFlow.create(cv2.DISOPTICAL_FLOW_PRESET_FAST)
+    greys = [cv2.cvtColor(frame, cv2.COLOR_RGB2GRAY) for frame in frames]
+    grid = np.dstack(np.meshgrid(np.arange(frames.shape[2]), np.arange(frames.shape[1])))
+    interpolated = []
+    for time_frames in np.arange(0, len(frames) - 1, 24 / 60):
+        before = int(time_frames)
+        flow = estimator.calc(greys[before], greys[before + 1], None)
+        sources = (grid - (time_frames - before) * flow).astype(np.float32)
+        interpolated.append(
+            cv2.remap(frames[before], sources, None, cv2.INTER_LINEAR, borderMode=cv2.BORDER_REPLICATE)
+        )
+    return np.stack(interpolated)
+
+
 def beside_earlier(case: str, measured: str, values: Sequence[float], at_most: float) -> None:
     """Prints the ratio of two values, which are the earlier version's and today's."""
     earlier, today = values
@@ -152,52 +175,56 @@ class Cases:
             return prepare.cpu_s, cost("-c", WITHOUT_RAY, "train", flow, model, checkout=checkout).cpu_s
 
         earlier, today = at_once(partial(seconds, checkout) for checkout in (EARLIER, None))
-        beside_earlier("gwm train on 160 frames", "CPU time", (earlier[1], today[1]), at_most=1.25)
+        beside_earlier("the flow of 160 frames", "CPU time", (earlier[0], today[0]), at_most=0.65)
+        beside_earlier("gwm train on 160 frames", "CPU time", (earlier[1], today[1]), at_most=1)
         beside_earlier(
             "from 160 frames of video to the model", "CPU time", (sum(earlier), sum(today)), at_most=0.7
         )
-
-    def backbone(self) -> None:
-        """One pass at 252 x 448.
-
-        Before 0.2, its precision depended on the refinement, which is the decoder for stills and the filter for frames.
-        """
-        for kind, method in (("still images", "decoder"), ("frames", "guided_filter")):
-            words = WAYS_IN, "backbone", "builtin", DATA / "ECSSD/corpus", method
-            both = [started(*words, checkout=each, stdout=subprocess.PIPE) for each in (EARLIER, None)]
-            seconds = [float(process.communicate()[0]) for process in both]
-            beside_earlier(f"the backbone, as for {kind}", "CPU time", seconds, at_most=0.6)
 
     def segment(self, inputs: Path, *options: str, checkout: str | None = None) -> Cost:
         words = "segment", inputs, self.output(), f"model={self.model(checkout)}", *options
         return cost("-c", WITHOUT_RAY, *words, checkout=checkout)
 
-    def masks(self) -> None:
-        """`gwm segment` of photographs and of frames, each version with its own default model."""
-        one, many = photographs(self.fresh("one"), 1), photographs(self.fresh("many"), 1 + NUM_PHOTOGRAPHS)
-        first, all_photos, few, all_frames = (
-            at_once(partial(self.segment, inputs, checkout=checkout) for checkout in (EARLIER, None))
-            for inputs in (one, many, *self._videos())
-        )
-        photo_s = further_seconds(first, all_photos, NUM_PHOTOGRAPHS)
-        beside_earlier("a photograph", "CPU time", photo_s, at_most=0.7)
-        frame_s = further_seconds(few, all_frames, FURTHER_FRAMES)
-        beside_earlier("a frame of a moving camera", "CPU time", frame_s, at_most=0.5)
+    def both_segment(self, inputs: Path) -> list[Cost]:
+        """Returns the costs of the earlier version and of today's, each with its own default model."""
+        return at_once(partial(self.segment, inputs, checkout=checkout) for checkout in (EARLIER, None))
+
+    def photographs(self) -> None:
+        """`gwm segment` of photographs."""
+        first = self.both_segment(photographs(self.fresh("one"), 1))
+        many = self.both_segment(photographs(self.fresh("many"), 1 + NUM_PHOTOGRAPHS))
+        beside_earlier("a photograph", "CPU time", further_seconds(first, many, NUM_PHOTOGRAPHS), at_most=1)
         beside_earlier(
             "one photograph, from the start", "CPU time", [each.cpu_s for each in first], at_most=1.1
         )
-        peaks = [each.peak_mib for each in all_photos]
+        peaks = [each.peak_mib for each in many]
         beside_earlier(f"{NUM_PHOTOGRAPHS} photographs", "peak MiB", peaks, at_most=1.2)
 
-    def _videos(self) -> tuple[Path, Path]:
-        """Returns a folder with the short video, and one with both."""
-        folders = {self.fresh("short"): [SHORT_VIDEO], self.fresh("longer"): [SHORT_VIDEO, LONG_VIDEO]}
-        for folder, names in folders.items():
-            folder.mkdir()
-            for name in names:
-                shutil.copy(DATA / "DAVIS2016-train/videos" / f"{name}.mp4", folder)
-        short, longer = folders
-        return short, longer
+    def frames(self) -> None:
+        """`gwm segment` of moving cameras. A further frame bears its share of its video's overlay and check."""
+        few = self.both_segment(self._video_folder([]))
+        case = f"a video of {FEW_FRAMES} frames, from the start"
+        beside_earlier(case, "CPU time", [each.cpu_s for each in few], at_most=1)
+        every_third = sorted(path.name for path in SEQUENCES.iterdir())[::3]
+        kinds = {
+            "a frame of DAVIS": ([sequence(name) for name in every_third], 0.45),
+            "a frame of a slow pan": ([sequence("camel")[:64]], 0.3),
+            "a frame at 60 frames a second": ([at_60_fps(sequence("dog")[:21])], 0.45),
+            "a frame in Full HD": ([sequence("goat", (1080, 1920))[:48]], 0.45),
+            "a frame of a time-lapse": ([sequence("parkour")[::4]], 1.1),
+        }
+        for kind, (videos, at_most) in kinds.items():
+            more = self.both_segment(self._video_folder(videos))
+            frame_s = further_seconds(few, more, sum(map(len, videos)))
+            beside_earlier(kind, "CPU time", frame_s, at_most=at_most)
+
+    def _video_folder(self, videos: Sequence[np.ndarray]) -> Path:
+        """Returns a folder with a video of a few frames, and with these."""
+        folder = self.fresh("videos")
+        folder.mkdir()
+        for number, frames in enumerate([sequence("horsejump-high")[:FEW_FRAMES], *videos]):
+            encode(folder / f"{number}.mp4", frames)
+        return folder
 
     def ways(self) -> None:
         """Python's ways and the server beside the command: from the start, and for each further item."""
@@ -213,7 +240,7 @@ class Cases:
         kinds = {
             "a photograph": photographs(self.fresh("many"), NUM_PHOTOGRAPHS),
             "an image in Full HD": mosaics(self.fresh("full-hd"), NUM_FULL_HD, (1920, 1080)),
-            "a video": self._videos()[0],
+            "a video": self._video_folder([sequence("car-shadow")]),
         }
         starts = at_once(partial(way, one) for way in ways.values())
         seconds = {"one photograph, from the start": [each.cpu_s for each in starts]}
@@ -262,10 +289,10 @@ class Cases:
         )
 
     def demo(self) -> None:
-        """The README's demo. Before 0.2, it was `gwm demo --paper`."""
+        """The README's demo."""
         command = partial(cost, "-m", "gwm", "demo", "--output")
-        with_paper = partial(command, self.fresh("demo-earlier"), "--paper", checkout=EARLIER)
-        earlier, today = at_once([with_paper, partial(command, self.fresh("demo"))])
+        of_earlier = partial(command, self.fresh("demo-earlier"), checkout=EARLIER)
+        earlier, today = at_once([of_earlier, partial(command, self.fresh("demo"))])
         beside_earlier("the README's demo", "CPU time", (earlier.cpu_s, today.cpu_s), at_most=0.75)
 
 
@@ -292,7 +319,7 @@ def _answers(address: str) -> bool:
 
 def main() -> None:
     """Prints the rows of the cases that are named, or of all."""
-    cases = ["training", "backbone", "masks", "ways", "flow", "ray_data", "demo"]
+    cases = ["training", "photographs", "frames", "ways", "flow", "ray_data", "demo"]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("work", type=Path)
     parser.add_argument("cases", nargs="*", default=cases)
