@@ -413,6 +413,11 @@ class RefineConfig:
         return replace(self, method="photo_decoder" if is_plain else "guided_filter")
 
     @property
+    def allows_keyframes(self) -> bool:
+        """Whether masks may be carried between a video's keyframes: not if a step was chosen to improve each frame."""
+        return not self.use_flow and self.method not in ("decoder", "crf", "sam2")
+
+    @property
     def needs_image(self) -> bool:
         """Whether any step reads the downscaled image."""
         return self.method != "none" or any(map(self.runs, get_args(RefineStep)))

@@ -37,6 +37,7 @@ from gwm_model.inference.crop_refinement import (
     LARGEST_CROP_BEFORE_REFINER,
     refine_by_crops,
 )
+from gwm_model.inference.keyframes import carried_outputs, predict_keyframes
 from gwm_model.inference.merge import drop_full_masks
 from gwm_model.inference.postprocess import only_near, postprocess
 from gwm_model.inference.predictor import Features, Resized, default_batch_size, pixels_of_tensor
@@ -48,6 +49,7 @@ from gwm_model.inference.video_decision import FrameFlow, VideoDecision
 from gwm_model.networks.heads import LinearProbe
 from gwm_model.networks.precision import floating_dtype
 from gwm_model.networks.segmenter import Segmenter
+from gwm_model.postprocessing.carrying import FrameMotion
 from gwm_model.postprocessing.decoder import decoded
 from gwm_model.stills import Downscaler, input_size, shrink_quickly
 
@@ -301,27 +303,34 @@ class ObjectFinder(RegionPredictor):
         return torch.from_numpy(prediction.mask)
 
     def find_in_video(
-        self, frames: UInt8[Tensor, "T 3 H W"], anchor_frames: int = 16
+        self, frames: UInt8[Tensor, "T 3 H W"], anchor_frames: int = 16, *, every_frame: bool = False
     ) -> Bool[Tensor, "T H W"]:
         """Returns the object's mask in every frame; `anchor_frames` sample frames choose each shot's foreground.
 
         They are what `gwm segment` writes for a folder with these frames, if it has no more than 512. The frames of a
         video file are resized by FFmpeg there, before their colours are converted to RGB, which can change pixels along
-        the edges. Raises as `find`.
+        the edges. `every_frame` is that command's option. Raises as `find`.
         """
         survive_fork(self.device.type)
         _require_uint8_rgb(frames)
         images = [encode_downscaled(pixels_of_tensor(frame)) for frame in frames]
         size_px = frames.shape[2], frames.shape[3]
         resized = [self.inputs.resize(pixels_of_tensor(frame)) for frame in frames]
-        shots = [(slice(None), VideoDecision.second_region(self.device))]
+        outputs = []
         if self.needs_anchors:
-            shots = [*self.decide_shots(torch.from_numpy(np.stack(resized)), anchor_frames)]
-        masks = []
-        for shot, decision in shots:
-            outputs = self.predict(images[shot], resized[shot], decision=decision)
-            for output, image in zip(outputs, images[shot], strict=True):
-                masks.append(postprocess(output, size_px, image, self.refine, device=str(self.device)).mask)
+            for shot, decision in self.decide_shots(torch.from_numpy(np.stack(resized)), anchor_frames):
+                outputs += self.predict(images[shot], resized[shot], decision=decision)
+        elif every_frame or not self.refine.allows_keyframes:
+            outputs = self.predict(images, resized, decision=VideoDecision.second_region(self.device))
+        else:
+            motion = FrameMotion.of(resized, range(len(resized)))
+            anywhere = [None] * len(resized)
+            of_keyframes = predict_keyframes(self, motion, images, resized, anywhere)
+            outputs = carried_outputs(motion, of_keyframes, images, self.refine, anywhere)
+        masks = [
+            postprocess(output, size_px, image, self.refine, device=str(self.device)).mask
+            for output, image in zip(outputs, images, strict=True)
+        ]
         return torch.from_numpy(np.stack(masks))
 
     @property

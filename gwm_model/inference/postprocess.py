@@ -24,7 +24,7 @@ from torch import Tensor
 from gwm_model.config import MIN_CONFIDENCE, RefineConfig
 from gwm_model.detector.interface import DecodingRequest, DetectorOutput, ModelOutput, NetworkOutput
 from gwm_model.detector.objects import Category, Instance, component_instances
-from gwm_model.images import Downscaled, Image, as_pixels, resize_map
+from gwm_model.images import Downscaled, Image, as_pixels, interpolate_map, resize_map
 from gwm_model.postprocessing.colour_cut import along_colours
 from gwm_model.postprocessing.components import MIN_AREA
 from gwm_model.postprocessing.region_labels import LabelRuns, enlarged_labels
@@ -70,7 +70,7 @@ class Prediction:
         """The object's probability, above one half exactly in `mask`."""
         if self.small_probability is None:
             return self.mask.astype(np.float32)
-        return _enlarged(self.small_probability, self.mask.shape)
+        return interpolate_map(self.small_probability, self.mask.shape)
 
     @cached_property
     def instances_or_components(self) -> Sequence[Instance]:
@@ -166,8 +166,8 @@ def _foreground_prediction(
     if output.is_refined:
         refined = coarse.numpy()
     else:
-        refined = _refined(only_near(coarse, request.within), request.image, config, device)
-    probability = _enlarged(refined, request.size_px)
+        refined = refined_probability(only_near(coarse, request.within), request.image, config, device)
+    probability = interpolate_map(refined, request.size_px)
 
     instances = _decode_instances(output, request, config, device)
     if instances and output.tiles > 1:
@@ -219,7 +219,7 @@ def _enlarged_regions(
 ) -> Float[np.ndarray, "K H W"]:
     """Returns the probabilities of the K regions at the image's size."""
     upsampled = upsample(output.regions.cpu(), request.image, config).numpy()
-    return np.stack([_enlarged(region, request.size_px) for region in upsampled])
+    return np.stack([interpolate_map(region, request.size_px) for region in upsampled])
 
 
 def region_labels(
@@ -249,8 +249,8 @@ def only_near(coarse: Float[Tensor, "h w"], within: Bool[np.ndarray, "H W"] | No
     return coarse * torch.from_numpy(near).to(coarse.device)
 
 
-def _refined(
-    coarse: Float[Tensor, "h w"], pixels: Image | None, config: RefineConfig, device: str
+def refined_probability(
+    coarse: Float[Tensor, "h w"], pixels: Image | None, config: RefineConfig, device: str = "cpu"
 ) -> Float[np.ndarray, "H W"]:
     """Fits a coarse probability to the downscaled image: by upsampling, the graph cut, and optionally SAM 2."""
     sides = [1 - coarse, coarse] if config.method == "crf" else [coarse]
@@ -273,8 +273,3 @@ def quality_of(probability: Float[np.ndarray, "H W"]) -> float:
     border = np.concatenate([probability[0], probability[-1], probability[:, 0], probability[:, -1]]) > 0.5
     free_border_share = float(1 - border.mean())
     return sharpness * min(1.0, 2 * free_border_share)
-
-
-def _enlarged(probability: Float[np.ndarray, "h w"], size_px: tuple[int, int]) -> Float[np.ndarray, "H W"]:
-    """Resizes bilinearly with OpenCV; torch takes nine times as long."""
-    return np.asarray(cv2.resize(probability, size_px[::-1], interpolation=cv2.INTER_LINEAR))

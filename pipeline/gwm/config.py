@@ -577,6 +577,9 @@ class SegmentConfig:
     anchor_frames: int = 16
     """For MaskFormer and the U-Net: frames that decide which regions are the object, for every 512 frames of a video;
     at least 4 for a shot."""
+    every_frame: bool = False
+    """The network sees every frame of a video, which takes two to five times as long. By default, it sees keyframes,
+    and optical flow carries their masks to the frames between, unless the model or an option needs every frame."""
     fast_path: bool | None = None
     """Segment each static camera with a small network, trained on its footage or distilled from the given model. This
     is the default for new outputs, unless an option needs the full model, or an instance head finds the objects."""
@@ -671,6 +674,12 @@ class SegmentConfig:
             f"refine.method={self.refine.method}": self.refine.method in ("crf", "sam2"),
         }
         return next(filter(asked.get, asked), "")
+
+    @property
+    def allows_keyframes(self) -> bool:
+        """Whether no option needs the network's own output for every frame of a video."""
+        needs_features = self.write_segments or self.write_embeddings or self.min_object_score is not None
+        return self.refine.allows_keyframes and not (self.every_frame or needs_features)
 
     @property
     def allows_head_on_frames(self) -> bool:

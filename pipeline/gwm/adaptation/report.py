@@ -86,7 +86,11 @@ def _samples(
         return
     pixels = torch.from_numpy(images).permute(0, 3, 1, 2)
     masks = {
-        title: (finder.find(pixels[0])[None] if numbers == [None] else finder.find_in_video(pixels)).numpy()
+        title: (
+            finder.find(pixels[0])[None]
+            if numbers == [None]
+            else finder.find_in_video(pixels, every_frame=True)
+        ).numpy()
         for title, finder in finders.items()
     }
     for place, number in enumerate(numbers):

@@ -192,6 +192,7 @@ NEEDS: Mapping[str, Table] = {
         "classes": [EXAMPLES],
         "tiles": [HEAD_ON_FRAMES],
         "min_confidence": [HEAD, HEAD_ON_FRAMES],
+        "every_frame": [VIDEOS],
         "fast_path": [VIDEOS, CAMERA_NETWORKS],
         "tracks": [VIDEOS, TRACKS],
         "clock events": [VIDEOS, REPORT],

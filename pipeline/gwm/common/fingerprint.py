@@ -61,6 +61,7 @@ NEUTRAL: Mapping[str, Scalar] = {
     "decode.start_s": 0.0,
     "decode.end_s": None,
     "fast_path": None,
+    "every_frame": False,
     "names": None,
     "keep_columns": "[]",
     "max_frames": None,

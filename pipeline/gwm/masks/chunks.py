@@ -22,6 +22,7 @@ from gwm.media.video import Frames
 from gwm.resume.units import Unit, WithData
 from gwm.roi import RegionsOfInterest
 from gwm_model.images import Downscaled, Image, InputSize
+from gwm_model.postprocessing.carrying import FrameMotion
 
 if TYPE_CHECKING:  # it imports torch
     from gwm.masks.sparse_maps import SparseMap
@@ -101,8 +102,8 @@ class LoadedImages:
     """The positions of the images whose files were not there."""
     pictures: Sequence[Downscaled] = ()
     """The readable images, downscaled: the pixels of still images, and JPEGs of frames and of very large stills."""
-    decoded: Sequence[Image] = ()
-    """The pixels of video frames, if they were decoded for a GPU's crop refinement."""
+    decoded: Sequence[Downscaled] = ()
+    """The `pictures` of video frames, with those that a GPU's crop refinement will need as pixels."""
     for_alpha: Sequence[Image] = ()
     """With `write_alpha`, the still images at the size of their soft edges."""
     shots: Sequence[int] = ()
@@ -113,11 +114,18 @@ class LoadedImages:
     """The index of each anchor frame's shot."""
     flow: VideoFlow | None = None
     """The frames' optical flow, where masks are refined by it."""
+    motion: FrameMotion | None = None
+    """The motion of the readable frames, if the network sees only keyframes. After that, these are all that it saw."""
 
     @property
     def frames(self) -> list[npt.NDArray[np.uint8]]:
         """The video frames in `images` as a list; empty for still images."""
         return [] if self.images is None else [*self.images]
+
+    @property
+    def for_network(self) -> Sequence[int]:
+        """The indices of the readable images that the network must see in any case."""
+        return self.motion.keyframes if self.motion else range(list(self.errors).count(""))
 
     def readable(self, values: Iterable[T]) -> list[T]:
         """Given one value per image, returns the values of the readable images."""
@@ -126,7 +134,7 @@ class LoadedImages:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Regions:
-    """The neural network's outputs for a chunk of images, without tensors, to send to postprocessing."""
+    """The neural network's outputs for a chunk's images or keyframes, without tensors, to send to postprocessing."""
 
     masks: Sequence[npt.NDArray[np.float32]] = ()
     """Each image's region probabilities [K, h, w], with `write_segments`; else none."""

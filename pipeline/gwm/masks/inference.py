@@ -1,6 +1,6 @@
 """Batch inference: runs the segmentation network on a chunk of images, and turns its outputs into mask records."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import groupby
@@ -42,6 +42,7 @@ from gwm_model.detector.appearance import appearances_of
 from gwm_model.detector.interface import DetectorOutput, ModelOutput, NetworkOutput, NoObjects
 from gwm_model.detector.objects import MAX_OBJECTS
 from gwm_model.images import Downscaled, Image, as_pixels, resize_map
+from gwm_model.inference.keyframes import carried_outputs, predict_keyframes
 from gwm_model.inference.postprocess import postprocess, region_labels
 from gwm_model.inference.predictor import Features, Predictor, VideoPredictor
 from gwm_model.inference.transfer import to_cpu
@@ -115,10 +116,10 @@ class ChunkPredictor:
         predictor = self._predictor_for(chunk.stand_in)
         num_tiles = predictor.tiles**2 if chunk.as_stills else 1
         further_passes = num_tiles - 1  # PASSES_PER_IMAGE is that of an image with one tile
-        num_images = len(loaded.errors)  # a readable image has an empty entry
-        self._expected_passes = (PASSES_PER_IMAGE + further_passes) * num_images
+        self._expected_passes = (PASSES_PER_IMAGE + further_passes) * len(loaded.for_network)
         self._num_passes = 0
-        regions = as_regions(self._predict(predictor, chunk, loaded), with_masks=self._config.write_segments)
+        outputs = self._predict(predictor, chunk, loaded)
+        regions = as_regions(list(outputs.values()), with_masks=self._config.write_segments)
         if chunk.stand_in:
             Progress.within_unit(1.0, chunk.unit)
         else:
@@ -127,6 +128,8 @@ class ChunkPredictor:
         kept = LoadedImages(
             sizes_px=loaded.sizes_px, errors=loaded.errors, pictures=pictures, for_alpha=loaded.for_alpha
         )
+        if loaded.motion:
+            kept.motion = replace(loaded.motion, keyframes=list(outputs))
         if chunk.stand_in and chunk.stand_in.keeps_frames:
             kept.images = loaded.images
         # Soft edges resize the probability, and so need all of its values.
@@ -162,14 +165,16 @@ class ChunkPredictor:
         self._num_passes += num_passes
         Progress.within_unit(self._num_passes / self._expected_passes)
 
-    def _predict(self, predictor: Predictor, chunk: Chunk, loaded: LoadedImages) -> Sequence[ModelOutput]:
-        """Runs a model on a chunk's readable images: as still images, or shot by shot in its video mode."""
+    def _predict(self, predictor: Predictor, chunk: Chunk, loaded: LoadedImages) -> Mapping[int, ModelOutput]:
+        """Runs a model on a chunk's stills, its keyframes, or its frames shot by shot; returns outputs by index."""
         images = loaded.decoded or loaded.pictures
         watched = watched_regions(chunk, loaded, self._roi)
         features: Features = "deepest" if self._config.write_embeddings else "none"
         if not isinstance(chunk, VideoChunk) or chunk.as_stills:
-            return predict_stills(predictor, images, watched, features)
+            return dict(enumerate(predict_stills(predictor, images, watched, features)))
         predictor = cast("VideoPredictor", predictor)  # any other gets frames as still images
+        if loaded.motion:
+            return predict_keyframes(predictor, loaded.motion, images, loaded.frames, watched)
         outputs: list[NetworkOutput] = []
         for shot, decision in self._shot_decisions(predictor, chunk, loaded):
             flow = loaded.flow.pick(shot) if loaded.flow else None
@@ -181,7 +186,7 @@ class ChunkPredictor:
                 features=features,
                 within=watched[shot],
             )
-        return outputs
+        return dict(enumerate(outputs))
 
     def _shot_decisions(
         self, predictor: VideoPredictor, chunk: VideoChunk, loaded: LoadedImages
@@ -263,11 +268,14 @@ def postprocess_chunk(
     if chunk.stand_in and (masked := chunk.stand_in.masks_of(predicted, roi)):
         return masked
     detections = predicted.regions.detections
-    outputs: Sequence[ModelOutput] = detections or _network_outputs(predicted, config)
     sizes_px = loaded.readable(loaded.sizes_px)
     watched = watched_regions(chunk, loaded, roi)
+    outputs = _network_outputs(predicted, config)
+    if loaded.motion:
+        of_keyframes = dict(zip(loaded.motion.keyframes, outputs, strict=True))
+        outputs = carried_outputs(loaded.motion, of_keyframes, loaded.pictures, config.refine, watched)
     columns = object_masks(
-        outputs,
+        detections or outputs,
         sizes_px,
         loaded.pictures,
         config,
@@ -316,7 +324,7 @@ def object_masks(
     """
 
     def columns_of(index: int) -> dict[str, Any]:
-        image = as_pixels(images[index]) if images and config.loads_pictures else None
+        image = images[index] if images and config.loads_pictures else None
         prediction = postprocess(
             outputs[index],
             sizes_px[index],
@@ -338,7 +346,7 @@ def object_masks(
         if for_alpha:
             image = for_alpha[index]
         if config.write_alpha and image is not None:
-            columns["alpha_png"] = _alpha_png(prediction.probability, image)
+            columns["alpha_png"] = _alpha_png(prediction.probability, as_pixels(image))
         return columns
 
     all_columns = list(on_all_cores(columns_of, range(len(outputs))))
@@ -354,11 +362,12 @@ def _alpha_png(probability: np.ndarray, image: Image) -> bytes:
 
 
 def _encode_regions(
-    output: ModelOutput, mask: Mask, image: Image | None, config: SegmentConfig
+    output: ModelOutput, mask: Mask, image: Downscaled | None, config: SegmentConfig
 ) -> list[bytes]:
     """Returns the run-length encoded mask of each region. Those of a detector are its background and its objects."""
     if isinstance(output, DetectorOutput):
         return [encode_mask(~mask), encode_mask(mask)]
     height_px, width_px = mask.shape
-    runs = region_labels(output, (height_px, width_px), image, config.refine)
+    pixels = None if image is None else as_pixels(image)
+    runs = region_labels(output, (height_px, width_px), pixels, config.refine)
     return encode_labels(runs.bounds, runs.labels, len(output.regions), mask.shape)

@@ -31,6 +31,7 @@ from gwm.media.images import downscale_fetched, read_downscaled_and_resized
 from gwm.media.video import Frames, MissingFramesError, close_video
 from gwm_model.flow.shots import find_shots
 from gwm_model.images import Downscaled, Image, InputSize, as_pixels, downscaled_size, encode_image
+from gwm_model.postprocessing.carrying import FrameMotion
 from gwm_model.stills import Downscaler
 
 UNDECODABLE = "this frame cannot be decoded"
@@ -54,6 +55,8 @@ class FrameSpec:
     """Whether the model chooses its foreground regions from anchor frames, which are samples of each shot."""
     needs_pictures: bool = False
     """Whether postprocessing reads the downscaled frames."""
+    needs_motion: bool = False
+    """Whether the network sees only keyframes, whose masks are carried to the other frames."""
 
 
 class LoadChunk(Stage[Chunk, LoadedChunk]):
@@ -81,7 +84,10 @@ class LoadChunk(Stage[Chunk, LoadedChunk]):
         refines_crops = not unit.as_stills and self._config.refine.runs("crop_refinement")
         if refines_crops and self._config.placement.segment_images.num_gpus:
             # The GPU's worker would take 3 ms a frame.
-            loaded = replace(loaded, decoded=[*map(as_pixels, loaded.pictures)])
+            decoded = list(loaded.pictures)
+            for index in loaded.for_network if decoded else ():
+                decoded[index] = as_pixels(decoded[index])
+            loaded = replace(loaded, decoded=decoded)
         yield LoadedChunk(unit, loaded)
 
 
@@ -136,6 +142,9 @@ class ChunkLoader:
         if self._config.flow is not None:
             frame_numbers = loaded.readable(chunk.frame_index)
             loaded.flow = read_video_flow(self._config.flow, chunk.names[0], frame_numbers)
+        if spec.needs_motion and loaded.frames:
+            positions = loaded.readable(range(chunk.start, chunk.start + len(loaded.errors)))
+            loaded.motion = FrameMotion.of(loaded.frames, positions)
         if chunk.stand_in:
             Progress.within_unit(STAND_IN_DECODING_SHARE, chunk.unit)
         return loaded
@@ -149,6 +158,7 @@ class ChunkLoader:
             input_px=self._model.inputs.for_image(*size_px),
             needs_anchors=self._model.needs_anchors,
             needs_pictures=self._config.loads_pictures,
+            needs_motion=self._config.allows_keyframes and not (chunk.as_stills or self._model.needs_anchors),
         )
 
     def _close_video(self, chunk: VideoChunk) -> None:

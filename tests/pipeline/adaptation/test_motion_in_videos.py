@@ -140,7 +140,7 @@ def test_the_masks_of_a_given_model_are_checked_against_each_videos_motion(
     scene = render_scene(5, num_frames=12, height_px=128, width_px=192)
     write_video("my.mp4", scene.frames)
     masks = iter(scene.masks if is_right else ~scene.masks)
-    monkeypatch.setattr(postprocess, "_enlarged", lambda *_: next(masks).astype(np.float32))
+    monkeypatch.setattr(postprocess, "interpolate_map", lambda *_: next(masks).astype(np.float32))
     command = [
         "segment",
         "my.mp4",
@@ -171,7 +171,7 @@ def test_masks_of_a_moving_camera_are_judged_rightly_without_the_default_feature
         shutil.copy(davis / f"JPEGImages/480p/goat/{name}.jpg", "videos/goat")
     truths = (Image.open(davis / f"Annotations/480p/goat/{name}.png").convert("L") for name in names)
     masks = ((np.asarray(truth) > 0) == is_right for truth in truths)
-    monkeypatch.setattr(postprocess, "_enlarged", lambda *_: next(masks).astype(np.float32))
+    monkeypatch.setattr(postprocess, "interpolate_map", lambda *_: next(masks).astype(np.float32))
     backbone = BackboneConfig(weights="none", blocks=(0,))
     save_segmenter(build_segmenter(SegmenterConfig(architecture="linear", backbone=backbone)), "model")
 

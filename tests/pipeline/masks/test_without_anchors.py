@@ -1,4 +1,4 @@
-"""The default head needs no anchors: videos are neither held in windows for it, nor cut into shots."""
+"""The default head needs no anchors: videos are not held in windows for it, and it sees only their keyframes."""
 
 import pickle
 from dataclasses import replace
@@ -11,10 +11,12 @@ import pytest
 import torch
 
 from gwm.common import torch_setup
+from gwm.common.placement import SegmentPlacement, StagePlacement
 from gwm.config import EvaluateConfig
 from gwm.extras.demo.scenes import render_scene, write_davis_layout, write_video
 from gwm.formats.model import Model
 from gwm.formats.rle import decode_mask
+from gwm.masks.job import stages_of
 from gwm.masks.load_chunk import LoadChunk
 from gwm.masks.segment_images import SegmentImages
 from gwm.media.frames import FrameList
@@ -23,14 +25,16 @@ from gwm_model.config import BackboneConfig, RefineConfig, SegmenterConfig
 from gwm_model.flow import shots
 from gwm_model.inference.video_decision import VideoDecision
 from gwm_model.networks.segmenter import Segmenter
+from gwm_model.postprocessing import carrying
 from tests.helpers.pretended_gpu import pretended_gpu
 from tests.helpers.scoring_stage import score
-from tests.helpers.stages import StagesOfSegment
+from tests.helpers.stages import StagesOfSegment, pass_stages
 from tests.helpers.untrained import with_edges
 
 SCENES = [render_scene(seed, num_frames=5, height_px=64, width_px=96) for seed in (1, 2)]
 FRAMES = np.concatenate([scene.frames for scene in SCENES])
 """With a cut inside the second chunk of four."""
+SLOW_PAN = np.stack([np.roll(FRAMES[0], time // 4, 1) for time in range(12)])
 
 
 @pytest.fixture(scope="module")
@@ -49,6 +53,14 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> str:
 def stages(model: str, tmp_path: Path) -> StagesOfSegment:
     (tmp_path / "videos").mkdir()
     write_video(tmp_path / "videos/v.mp4", FRAMES)
+    return StagesOfSegment(tmp_path, model)
+
+
+@pytest.fixture
+def slow_pan(model: str, tmp_path: Path) -> StagesOfSegment:
+    (folder := tmp_path / "videos/v").mkdir(parents=True)
+    for number, frame in enumerate(SLOW_PAN):
+        cv2.imwrite(str(folder / f"{number:05d}.png"), frame[..., ::-1])
     return StagesOfSegment(tmp_path, model)
 
 
@@ -91,7 +103,9 @@ def test_a_chunk_decodes_its_own_frames_only(
 
 @pytest.mark.parametrize("write_objects", [False, True])
 def test_masks_are_those_with_anchors(stages: StagesOfSegment, write_objects: bool) -> None:
-    config = stages.config(chunk_images=4, batch_size=1, refine=RefineConfig(), write_objects=write_objects)
+    config = stages.config(
+        chunk_images=4, batch_size=1, refine=RefineConfig(), write_objects=write_objects, every_frame=True
+    )
     results = []
     for way in (with_anchors, without_shots):
         with pytest.MonkeyPatch.context() as patch:
@@ -130,7 +144,7 @@ def test_a_chunk_of_broken_frames_has_errors_and_the_others_have_the_masks_of_py
     rows = [row for _, row in sorted(stages.masks(config).items())]
     assert [row.frame_index for row in rows if row.error] == [4, 5]
     finder = ObjectFinder(segmenter=Model.open(model).segmenter(), refine=config.refine)
-    expected = finder.find_in_video(torch.from_numpy(FRAMES).permute(0, 3, 1, 2)).numpy()
+    expected = finder.find_in_video(torch.from_numpy(FRAMES).permute(0, 3, 1, 2), every_frame=True).numpy()
     for row in (*rows[:4], *rows[6:]):
         assert np.array_equal(decode_mask(row.mask_rle, 64, 96), expected[row.frame_index])
 
@@ -145,3 +159,69 @@ def test_scores_are_those_with_anchors(model: str, tmp_path: Path) -> None:
             results.append(score(config).scores)
     np.testing.assert_equal(*results)
     assert any(scores["j_label_free"] > 0 for scores in results[1])
+
+
+def test_the_network_sees_keyframes_in_the_command_and_in_python_alike(
+    slow_pan: StagesOfSegment, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    predict = ObjectFinder.predict
+    seen = []
+
+    def counted(finder: ObjectFinder, images: Any, *args: Any, **kwargs: Any) -> Any:
+        seen.extend(images)
+        return predict(finder, images, *args, **kwargs)
+
+    monkeypatch.setattr(ObjectFinder, "predict", counted)
+    slow_pan.run(config := slow_pan.config(chunk_images=64, batch_size=1, refine=RefineConfig()))
+    assert len(seen) < len(SLOW_PAN)
+    finder = ObjectFinder(segmenter=Model.open(slow_pan.model).segmenter(), batch_size=1)
+    expected = finder.find_in_video(torch.from_numpy(SLOW_PAN).permute(0, 3, 1, 2)).numpy()
+    masks = [decode_mask(row.mask_rle, 64, 96) for _, row in sorted(slow_pan.masks(config).items())]
+    assert np.array_equal(masks, expected)
+    assert expected.any((1, 2)).all()
+
+
+def test_carried_masks_depend_neither_on_the_order_of_chunks_nor_on_how_many_sections_they_hold(
+    slow_pan: StagesOfSegment, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(carrying, "SECTION_FRAMES", 4)
+    whole = slow_pan.config(chunk_images=12, batch_size=1)
+    slow_pan.run(whole)
+    in_parts = replace(whole, chunk_images=4, output=str(slow_pan.folder / "parts"))
+    for chunk in reversed(slow_pan.plan(in_parts)):
+        slow_pan.run(in_parts, planned=[chunk])
+    assert slow_pan.masks(in_parts) == slow_pan.masks(whole)
+
+
+@pytest.mark.parametrize(
+    "option",
+    [
+        {"every_frame": True},
+        {"write_segments": True},
+        {"write_embeddings": True},
+        {"refine": RefineConfig(method="decoder")},
+    ],
+)
+def test_options_that_need_each_frames_own_output_get_every_frame(
+    slow_pan: StagesOfSegment, option: dict[str, Any]
+) -> None:
+    (chunk,) = slow_pan.pass_on(slow_pan.config(chunk_images=64, **option), LoadChunk)
+    assert list(chunk.loaded.for_network) == [*range(len(SLOW_PAN))]
+
+
+def test_beside_a_gpu_cpu_workers_choose_the_keyframes_and_carry_their_masks(
+    slow_pan: StagesOfSegment, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = slow_pan.config(chunk_images=64, precision="float32", batch_size=1, refine=RefineConfig())
+    (expected,) = slow_pan.pass_on(config, LoadChunk, SegmentImages)
+    job = slow_pan.job(config)
+    on_gpu = SegmentPlacement(segment_images=StagePlacement(num_gpus=1))
+    _, load, network, refine, _ = stages_of(replace(job, config=replace(job.config, placement=on_gpu)))
+    (loaded,) = pass_stages([load], slow_pan.plan(config))
+    monkeypatch.setattr(torch_setup, "usable_gpus", lambda: 1)
+    with pretended_gpu():
+        network.load("cuda", 1)
+        (predicted,) = network(pickle.loads(pickle.dumps(loaded)))
+    assert len(predicted.regions.probabilities()) < len(SLOW_PAN)
+    (found,) = pass_stages([refine], [pickle.loads(pickle.dumps(predicted))])
+    assert found.masks == expected.masks

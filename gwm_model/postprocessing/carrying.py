@@ -1,0 +1,218 @@
+"""Carries masks from a video's keyframes to the frames between them, by the optical flow of neighbouring frames.
+
+Chains of such short flows follow fast objects better than one flow to the keyframe, and serve any choice of keyframes.
+This module needs no torch, so that the processes that decode frames can choose the keyframes.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import lru_cache, reduce
+from itertools import pairwise
+from typing import Any
+
+import cv2
+import numpy as np
+import numpy.typing as npt
+from jaxtyping import Float, UInt8
+
+from gwm_model.flow.shots import find_cuts
+from gwm_model.images import Image, InputSize, interpolate_map, resize_image
+from gwm_model.postprocessing.components import iou, separate_objects
+
+Flow = Float[np.ndarray, "h w 2"]
+"""For each pixel of a frame, the way to the same point in another frame: to the right and down, in pixels."""
+Probabilities = Mapping[int, Float[np.ndarray, "H W"]]
+"""The object's probability in some frames, by their indices."""
+
+MAX_GAP_FRAMES = 16
+"""The greatest distance between two keyframes."""
+SECTION_FRAMES = 64
+"""Nothing is carried from one such section of a video to the next, so that they can be segmented apart."""
+SMALLEST_PICTURE = InputSize((126, 224), multiple_px=2)
+"""Flow is computed at half of the network's input size, but at no less than this."""
+SMOOTHING_STEPS = 2
+"""The steps of DIS's variational refinement. They take a third of its time, and add 0.2 to the J of carried masks."""
+NEIGHBOURS = np.ones((3, 3), np.uint8)
+SQUARE_PX = (5, 5)
+"""Colour errors are averaged over squares of this size, which are a little smaller than a patch of the network."""
+MIN_TOLERANCE_LEVELS = 8
+"""The colour error (0 to 255) that a plain square may have. Flow is never exact, so a square's contrast is added."""
+MAX_TOLERANCE_LEVELS = 30
+"""The limit of that sum. The smallest pasted objects that the network found on textures had errors of 38 or more."""
+QUARTER_WEIGHT_LEVELS = 12.0
+"""A carried probability counts a quarter where the carried colour differs by this much from the frame's. Beyond that,
+its weight falls so fast that an object that has just left is not carried on from the nearer keyframe."""
+SURE = 0.8
+"""A component of a mask is surely an object if its probability exceeds this somewhere."""
+MIN_OBJECT_IOU = 0.5
+"""The IoU that two masks must have in each such object, because a small one hardly counts beside a large one."""
+MEAN_OF_CHANNELS = np.full(3, 1 / 3, np.float32)
+
+
+@dataclass(frozen=True, slots=True)
+class FrameMotion:
+    """The flow between consecutive frames of a video, and which of them the network must see."""
+
+    pictures: Sequence[Image]
+    """The frames at the size of their flow."""
+    flows: Mapping[tuple[int, int], Flow]
+    """The flow from a frame to the one before or after it, by their indices, unless both must be keyframes."""
+    keyframes: Sequence[int]
+    """Indices in rising order, from the first frame to the last."""
+
+    @staticmethod
+    def of(frames: Sequence[UInt8[np.ndarray, "3 H W"]], positions: Sequence[int]) -> "FrameMotion":
+        """Measures the motion of frames at the network's input size, and chooses keyframes that explain all others.
+
+        `positions` count the frames from the video's start. Nothing is carried over a cut or over a missing frame.
+        """
+        pictures = [_picture_of(frame) for frame in frames]
+        is_cut = find_cuts(pictures)
+        keyframes = {0, len(frames) - 1}
+        keyframes |= {index for index, position in enumerate(positions) if position % MAX_GAP_FRAMES == 0}
+        estimator = _flow_estimator()
+        flows = {}
+        for index, (position, following) in enumerate(pairwise(positions)):
+            if is_cut[index] or following != position + 1 or following % SECTION_FRAMES == 0:
+                keyframes |= {index, index + 1}
+            else:
+                flows[index, index + 1] = _flow(estimator, pictures[index], pictures[index + 1])
+                flows[index + 1, index] = _flow(estimator, pictures[index + 1], pictures[index])
+        motion = FrameMotion(pictures, flows, sorted(keyframes))
+        for middles in motion.halve_until(motion.keyframes, Span.is_explained):
+            keyframes.update(middles)
+        return replace(motion, keyframes=sorted(keyframes))
+
+    @property
+    def size_px(self) -> tuple[int, int]:
+        """The height and width of the pictures and of the flow."""
+        height_px, width_px, _ = self.pictures[0].shape
+        return height_px, width_px
+
+    def halve_until(self, frames: Iterable[int], is_good: Callable[["Span"], bool]) -> Iterator[list[int]]:
+        """Halves the gaps between some frames until all parts are good; yields the middle frames of each round."""
+        gaps = gaps_between(frames)
+        while failed := [gap for gap in gaps if not is_good(Span(self, *gap))]:
+            middles = [(first + last) // 2 for first, last in failed]
+            yield middles
+            gaps = []
+            for (first, last), middle in zip(failed, middles, strict=True):
+                gaps += gaps_between([first, middle, last])
+
+
+def gaps_between(frames: Iterable[int]) -> list[tuple[int, int]]:
+    """Returns the pairs of consecutive ones of these frames that have other frames between them."""
+    return [(first, last) for first, last in pairwise(sorted(frames)) if last - first > 1]
+
+
+class Span:
+    """The frames between two ends, with the flow from each of them to both ends."""
+
+    def __init__(self, motion: FrameMotion, first: int, last: int) -> None:
+        self.frames = range(first + 1, last)
+        self._middle = (first + last) // 2
+        self._pictures = motion.pictures
+        self._flows_to = {
+            first: _chained(motion, range(first, last)),
+            last: _chained(motion, range(last, first, -1)),
+        }
+
+    def is_explained(self) -> bool:
+        """Returns whether every part of every frame is seen at one end or the other."""
+        likeliest_first = sorted(self.frames, key=lambda frame: abs(frame - self._middle))
+        return all(map(self._explains, likeliest_first))
+
+    def agrees(self, probabilities: Probabilities, min_iou: float) -> bool:
+        """Returns whether the masks of both ends have this IoU in the middle frame, and share each sure object."""
+        size_px = self._pictures[self._middle].shape[:2]
+        first, last = (
+            _warped(interpolate_map(probabilities[end], size_px), flows[self._middle])
+            for end, flows in self._flows_to.items()
+        )
+        if iou(first > 0.5, last > 0.5) < min_iou:
+            return False
+        in_both = np.minimum(first, last) > 0.5
+        highest = np.maximum(first, last)
+        sure_objects = [part for part in separate_objects(highest > 0.5) if highest[part].max() > SURE]
+        return all(in_both[part].mean() >= MIN_OBJECT_IOU for part in sure_objects)
+
+    def carried(self, probabilities: Probabilities, frame: int) -> Float[np.ndarray, "H W"]:
+        """Returns a frame's probability: a mean of those of both ends, which must have the same size.
+
+        In each pixel, an end counts the more, the nearer it is and the better its colours agree.
+        """
+        carried = []
+        weights = []
+        for end, flows in self._flows_to.items():
+            carried.append(_warped(probabilities[end], _resized(flows[frame], probabilities[end].shape)))
+            difference = cv2.absdiff(_warped(self._pictures[end], flows[frame]), self._pictures[frame])
+            error = cv2.blur(difference.astype(np.float32) @ MEAN_OF_CHANNELS, NEIGHBOURS.shape)
+            mismatch = (1 + (error / QUARTER_WEIGHT_LEVELS) ** 2) ** 2
+            weights.append(1 / (abs(frame - end) * mismatch))
+        share = cv2.resize(weights[0] / (weights[0] + weights[1]), carried[0].shape[::-1])
+        return np.asarray(share * carried[0] + (1 - share) * carried[1], np.float32)
+
+    def _explains(self, frame: int) -> bool:
+        """Returns whether each square of a frame has the colours of the ends; each pixel may come from either."""
+        picture = self._pictures[frame]
+        errors = []
+        contrasts = []
+        for end, flows in self._flows_to.items():
+            carried = _warped(self._pictures[end], flows[frame])
+            # Any colour within the range of a pixel's neighbours is right, so that a shift by one pixel is no error.
+            lowest = cv2.erode(carried, NEIGHBOURS)
+            highest = cv2.dilate(carried, NEIGHBOURS)
+            errors.append(_largest_channel(cv2.absdiff(picture, cv2.min(cv2.max(picture, lowest), highest))))
+            contrasts.append(_largest_channel(highest - lowest))
+        error = cv2.blur(np.minimum(*errors), SQUARE_PX)
+        contrast = cv2.blur(np.maximum(*contrasts), SQUARE_PX).astype(np.int16)
+        tolerance = np.minimum(MIN_TOLERANCE_LEVELS + contrast, MAX_TOLERANCE_LEVELS)
+        return bool((error <= tolerance).all())
+
+
+def _picture_of(frame: UInt8[np.ndarray, "3 H W"]) -> Image:
+    _, height_px, width_px = frame.shape
+    size_px = max((height_px // 2, width_px // 2), SMALLEST_PICTURE.for_image(height_px, width_px))
+    return resize_image(np.asarray(cv2.merge(list(frame)), np.uint8), *size_px)
+
+
+def _flow_estimator() -> cv2.DISOpticalFlow:
+    """Returns DIS in a fast setting. It keeps its buffers, so one serves many frames, but only in one thread."""
+    estimator = cv2.DISOpticalFlow.create(cv2.DISOPTICAL_FLOW_PRESET_ULTRAFAST)
+    estimator.setFinestScale(0)
+    estimator.setVariationalRefinementIterations(SMOOTHING_STEPS)
+    return estimator
+
+
+def _flow(estimator: cv2.DISOpticalFlow, picture: Image, other: Image) -> Flow:
+    greys = [cv2.cvtColor(each, cv2.COLOR_RGB2GRAY) for each in (picture, other)]
+    return np.asarray(estimator.calc(greys[0], greys[1], None))
+
+
+def _chained(motion: FrameMotion, frames: range) -> dict[int, Flow]:
+    """Returns the flow from each of some consecutive frames to the first of them."""
+    flows: dict[int, Flow] = {}
+    for nearer, frame in pairwise(frames):
+        step = motion.flows[frame, nearer]
+        flows[frame] = step + _warped(flows[nearer], step) if nearer in flows else step
+    return flows
+
+
+def _resized(flow: Flow, size_px: Sequence[int]) -> Flow:
+    scales = np.diag([size_px[1] / flow.shape[1], size_px[0] / flow.shape[0]])
+    return np.asarray(cv2.resize(cv2.transform(flow, scales), size_px[::-1]))
+
+
+def _warped(values: npt.NDArray[Any], flow: Flow) -> npt.NDArray[Any]:
+    """Moves a map of another frame to the frame from which `flow` leads to it."""
+    sources = _pixel_grid(*flow.shape[:2]) + flow
+    return np.asarray(cv2.remap(values, sources, None, cv2.INTER_LINEAR, borderMode=cv2.BORDER_REPLICATE))
+
+
+@lru_cache(maxsize=4)
+def _pixel_grid(height_px: int, width_px: int) -> Flow:
+    return np.dstack(np.meshgrid(np.arange(width_px), np.arange(height_px))).astype(np.float32)
+
+
+def _largest_channel(picture: npt.NDArray[Any]) -> UInt8[np.ndarray, "h w"]:
+    return np.asarray(reduce(np.maximum, cv2.split(picture)))
