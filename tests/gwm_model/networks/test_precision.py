@@ -57,7 +57,7 @@ def test_masks_are_the_same_on_nearly_all_pixels(device: str) -> None:
     regions = [finder.regions(frames)[0] for finder in (exact, fast)]
     assert regions[0].dtype == regions[1].dtype == torch.float32
     assert not torch.equal(*regions)  # the network did run in it
-    masks = [finder.find_in_video(frames) for finder in (exact, fast)]
+    masks = [finder.find_in_video(frames, every_frame=True) for finder in (exact, fast)]
     assert masks[0].any()
     assert (masks[0] != masks[1]).float().mean() < 1e-3
 
