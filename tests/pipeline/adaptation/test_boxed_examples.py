@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import gwm
-from gwm.adaptation.examples.files import read_examples
+from gwm.adaptation.examples.files import ExampleLabels, read_examples
 from gwm.adaptation.examples.fitting import BoxedExamples, read_boxed_examples
 from gwm.adaptation.examples.images import InputSearch
 from gwm.cli.main import main
@@ -102,7 +102,7 @@ def test_outlines_stay_masks_without_objects_and_in_an_output_that_took_them_so(
     as_masks = read_examples(replace(config, write_objects=False))
     values = {**result_values(config), "examples_sha256": as_masks.digest}
     Dataset.open(config.output, kind="masks", values=values)
-    assert read_examples(config) == (as_masks.masks, None)
+    assert read_examples(config) == ExampleLabels(as_masks.masks, objects=None)
 
 
 @pytest.mark.parametrize(
