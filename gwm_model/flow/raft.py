@@ -39,6 +39,8 @@ SETTLED_STEP_PX = 0.25
 """A cell's flow has settled if an update moves it by no more than this."""
 REACH_CELLS = 1
 """A cell is updated until all cells within this distance have settled."""
+GATHERED_BYTES = 2**28
+"""The correlation maps of such cells are copied in pieces of this size."""
 
 
 class Raft:
@@ -121,6 +123,8 @@ class Raft:
             yield from result
 
     def _batch_size(self, frames: UInt8[Tensor, "T 3 H W"]) -> int:
+        if self.iterations == "auto" and self.device.type == "cpu":
+            return 1  # a batch gains nothing here, and its rounding could decide whether a cell has settled
         height, width = (_padded(side) // STRIDE_PX for side in frames.shape[-2:])
         pyramid_bytes = 4 * (height * width) ** 2 * 4 // 3  # float32; the levels add up to 4/3 of the finest
         return max(1, min(self.pairs_per_batch, PYRAMID_BYTES // pyramid_bytes))
@@ -176,9 +180,8 @@ class Raft:
         del pyramid
         with autocast(self.device, self.precision):
             mask = None if network.mask_predictor is None else network.mask_predictor(cells.as_maps(hidden))
-        return _upsampled(
-            cells.as_maps(flow).contiguous(), None if mask is None else mask.float().contiguous()
-        )
+        flow = cells.as_maps(flow).contiguous()
+        return _upsampled(flow, None if mask is None else mask.float().contiguous())
 
 
 class CpuEncoder:
@@ -249,8 +252,17 @@ def _looked_up(
     found = []
     for volume, (scale, around) in zip(pyramid, windows, strict=True):
         grid = (centres * scale + around).permute(0, 2, 3, 1)  # with x and y last, the sum is not vectorised
-        found.append(_sampled(volume[active], grid).flatten(1))
+        found.append(_sampled_at(active, volume, grid).flatten(1))
     return torch.cat(found, 1)
+
+
+def _sampled_at(active: Tensor | slice, volume: Tensor, grid: Tensor) -> Tensor:
+    """Samples the correlation maps of the active cells, each on its grid."""
+    if isinstance(active, slice):
+        return _sampled(volume, grid)
+    num_maps = GATHERED_BYTES // volume[0].nbytes
+    pieces = zip(torch.split(active, num_maps), torch.split(grid, num_maps), strict=True)
+    return torch.cat([_sampled(volume[cells], places) for cells, places in pieces])
 
 
 def _sampled(volume: Tensor, grid: Tensor) -> Tensor:

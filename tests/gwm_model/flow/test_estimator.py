@@ -117,6 +117,7 @@ def test_flow_that_never_settles_gets_twelve_updates(
     monkeypatch.setattr(raft, "SETTLED_STEP_PX", -1)
     torch.testing.assert_close(flow(), of_twelve, atol=1e-3, rtol=1e-3)
     monkeypatch.setattr(raft_updates, "DENSE_SHARE", 1)
+    monkeypatch.setattr(raft, "GATHERED_BYTES", 100_000)
     torch.testing.assert_close(flow(), of_twelve, atol=1e-3, rtol=1e-3)
 
 
@@ -155,12 +156,26 @@ def test_a_small_fast_object_gets_the_updates_that_the_background_does_not_need(
 
 
 @needs_weights
-def test_a_pair_that_settles_early_has_the_same_flow_beside_one_that_does_not() -> None:
+def test_a_pair_that_settles_early_has_the_same_flow_beside_one_that_does_not(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     slow = textured_clip(2, 128, 128, dx=1)
+    both = torch.cat([slow, with_fast_square(slow)])
     estimator = load_flow_estimator("raft_small", str(SMALL_WEIGHTS), precision="float32")
-    together = estimator(torch.cat([slow, with_fast_square(slow)]), gaps=(1,), only=[0, 2])[1]
-    alone = [estimator(frames, gaps=(1,))[1][0] for frames in (slow, with_fast_square(slow))]
-    torch.testing.assert_close(together, torch.stack(alone), atol=1e-3, rtol=0)
+    alone = torch.stack([estimator(frames, gaps=(1,))[1][0] for frames in both.split(2)])
+    assert torch.equal(estimator(both, gaps=(1,), only=[0, 2])[1], alone)
+    monkeypatch.setattr(raft.Raft, "_batch_size", lambda *_: 2)  # as on a GPU
+    torch.testing.assert_close(estimator(both, gaps=(1,), only=[0, 2])[1], alone, atol=1e-3, rtol=0)
+
+
+@needs_weights
+def test_bfloat16_settles_close_to_float32() -> None:
+    frames = with_fast_square(textured_clip(2, 128, 128, dx=1))
+    exact, fast = (
+        load_flow_estimator("raft_small", str(SMALL_WEIGHTS), precision=precision)(frames, gaps=(1,))[1][0]
+        for precision in ("float32", "bfloat16")
+    )
+    assert 0 < (exact - fast).abs().mean() < 0.15
 
 
 @pytest.mark.parametrize("name", ["dis", "raft_small", "raft_large"])
