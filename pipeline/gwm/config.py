@@ -578,8 +578,8 @@ class SegmentConfig:
     """For MaskFormer and the U-Net: frames that decide which regions are the object, for every 512 frames of a video;
     at least 4 for a shot."""
     every_frame: bool = False
-    """The network sees every frame of a video, which takes two to five times as long. By default, it sees keyframes,
-    and optical flow carries their masks to the frames between, unless the model or an option needs every frame."""
+    """The network sees every frame of a video, which is slower but keeps thin, fast parts better. By default, it
+    sees keyframes, whose masks optical flow carries to the others, unless the model or an option needs every frame."""
     fast_path: bool | None = None
     """Segment each static camera with a small network, trained on its footage or distilled from the given model. This
     is the default for new outputs, unless an option needs the full model, or an instance head finds the objects."""
