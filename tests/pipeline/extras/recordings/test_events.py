@@ -203,7 +203,7 @@ def test_zones_hidden_rows_and_the_sums_of_an_object():
                 "imageWidth": 64,
                 "shapes": [
                     {"shape_type": "rectangle", "points": [[left, 0], [right, 48]], "label": label}
-                    for label, left, right in (("=west", 0, 19.4), ("east", 30, 64))
+                    for label, left, right in (("=west", 0, 20), ("east", 30, 64))
                 ],
             }
         )

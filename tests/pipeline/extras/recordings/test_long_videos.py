@@ -140,7 +140,7 @@ def test_regions_come_as_images_polygons_and_outlines_for_all_videos_or_for_each
     Path("roi").mkdir()
     cv2.imwrite("roi/a.png", np.repeat([[255] + [0] * 3], 3, 0).astype(np.uint8))  # of another size
     Path("roi/door.txt").write_text("0 0 32 0 32 48 0 48\n")
-    shape = {"shape_type": "rectangle", "points": [[0, 0], [23.4, 48]], "label": "x"}
+    shape = {"shape_type": "rectangle", "points": [[0, 0], [24, 48]], "label": "x"}
     Path("roi/b.mp4.json").write_text(json.dumps({"shapes": [shape], "imageHeight": 48, "imageWidth": 64}))
     Path("roi/d_mask.txt").write_text("0 0 9 9")
     options = "decode.roi=roi", "decode.ignore=0,0,64,22"
@@ -252,7 +252,7 @@ def test_a_student_replaces_the_model_where_the_camera_is_static(seen):
 @pytest.mark.parametrize("option", ["fast_path=false", "write_alpha=true"])
 def test_options_turn_the_fast_path_off(option, seen):
     record()
-    assert segment(option) == DONE
+    assert segment(option, "every_frame=true") == DONE
     assert len(seen) == 120
     assert not Path("masks/students").exists()
 
@@ -277,7 +277,7 @@ def test_the_full_model_takes_over_where_distilling_lacks_memory(monkeypatch, se
     with tarfile.open("videos.tar", "w") as archive:
         archive.add("cam.mp4")
     monkeypatch.setattr(distillation, "distil", failing := Mock(side_effect=torch.OutOfMemoryError))
-    assert segment(images="videos.tar") == DONE
+    assert segment("every_frame=true", images="videos.tar") == DONE
     assert failing.call_count == 2, "it is retried first"
     assert "videos.tar/cam.mp4 will be segmented by the full model" in capsys.readouterr().err
     assert len(seen) == len(rows()) == 120
