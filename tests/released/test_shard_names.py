@@ -9,7 +9,10 @@ from gwm.inputs.kinds import Source
 from gwm.media.video import probe
 from tests.helpers.released import LATEST
 
-FLOW = "estimate_flow.estimator=dis estimate_flow.gaps=1 decode.short_side_px=null"
+FLOW = (
+    "estimate_flow.estimator=dis estimate_flow.gaps=1 decode.short_side_px=null estimate_flow.iterations=12"
+)
+"""The stored flow keeps its twelve iterations in a rerun, whereas a new output would take `auto`."""
 MASKS = f"model={LATEST}/tiny-model precision=float32 report.num_samples=0 chunk_images=4 write_files=false"
 COMMANDS = {
     "flow": ("prepare", "videos", f"{FLOW} decode.clip_frames=4 skip_motionless=false"),
