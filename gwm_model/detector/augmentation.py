@@ -96,17 +96,25 @@ class PasteSettings:
     """A neighbour is tall if its width is at most this share of its height."""
     tall_spread: float = 0.3
     """Tall objects stand side by side, so their vertical distance is reduced to this share."""
-    max_stretch: float = 2.0
-    """Cut-outs are stretched and tilted, or the head would divide objects of other shapes into several."""
-    tilt_degrees: float = 18.0
-    """The standard deviation of the tilt."""
     min_side_px: int = 6
     brightness: Range = (0.8, 1.2)
     edge_blur_px: float = 0.8
 
 
+class Poses(NamedTuple):
+    """How far cut-outs are stretched and tilted, without which the head would divide objects of other shapes."""
+
+    max_stretch: float
+    tilt_degrees: float
+    """The standard deviation of the tilt."""
+
+
 VIEWS = ViewSettings()
 PASTING = PasteSettings()
+VARIED_POSES = Poses(max_stretch=2.0, tilt_degrees=18.0)
+"""For objects from videos, whose boxes are taken from their pixels afterwards."""
+UPRIGHT_POSES = Poses(max_stretch=1.5, tilt_degrees=8.0)
+"""For objects that keep a user's boxes, which do not follow the tilt."""
 
 
 class Placement(NamedTuple):
@@ -127,7 +135,7 @@ def composite(frames: Sequence[LabelledImage], cutouts: CutoutsByVideo, random: 
     else:
         frame = _one_of(frames, random)
         canvas = _zoomed(frame, frames[0].objects.shape, VIEWS.max_zoom ** random.random(), random)
-    canvas = _paste_several(canvas, frames, cutouts, PASTING.max_enlargement, random)
+    canvas = _paste_several(canvas, frames, cutouts, PASTING.max_enlargement, VARIED_POSES, random)
     return LabelledImage.of_masks(canvas.image, canvas.objects)
 
 
@@ -140,6 +148,7 @@ def scaled_composite(
     random: Generator,
     *,
     with_close_ups: bool = False,
+    poses: Poses = UPRIGHT_POSES,
 ) -> LabelledImage:
     """Makes an image that shows a part of a frame; most gain objects. Boxes stay whole where objects get covered.
 
@@ -151,13 +160,14 @@ def scaled_composite(
         size_px: the height and width of the new image.
         random: decides all else.
         with_close_ups: whether objects are also shown several times as large, or a head would divide those into parts.
+        poses: how far pasted objects are stretched and tilted.
     """
     if with_close_ups and random.random() < VIEWS.near_share:
         zoom *= VIEWS.max_near_zoom ** random.random()
     canvas = _aimed_crop(frame, aims, _crop_size(frame, zoom, size_px, random), size_px, random)
     if random.random() < VIEWS.pasted_share:
         max_scale = PASTING.max_enlargement if with_close_ups else VIEWS.max_zoom
-        canvas = _paste_several(canvas, [canvas], cutouts, max_scale, random)
+        canvas = _paste_several(canvas, [canvas], cutouts, max_scale, poses, random)
     return _recoloured(canvas, random)
 
 
@@ -257,6 +267,7 @@ def _paste_several(
     scenery: Sequence[LabelledImage],
     cutouts: CutoutsByVideo,
     max_scale: float,
+    poses: Poses,
     random: Generator,
 ) -> LabelledImage:
     """Pastes some decoys, which are cut from the background of `scenery`, and then some objects into a frame.
@@ -270,13 +281,13 @@ def _paste_several(
         decoy = _decoy(shape, _one_of(scenery, random), random)
         if decoy is not None:
             placement = _placement(canvas, decoy, max_scale, random, is_object=False)
-            _paste(canvas, decoy, placement, 0, random)
+            _paste(canvas, decoy, placement, poses, 0, random)
     boxes = [*canvas.boxes]
     for _ in range(random.integers(PASTING.min_objects, PASTING.max_objects + 1)):
         cutout = _one_cutout(cutouts, random)
         placement = _placement(canvas, cutout, max_scale, random, is_object=True)
         number = len(boxes) + 1
-        boxes.append(_paste(canvas, cutout, placement, number, random))
+        boxes.append(_paste(canvas, cutout, placement, poses, number, random))
     return LabelledImage.of_boxes(canvas.image, canvas.objects, np.array(boxes))
 
 
@@ -331,15 +342,20 @@ def _beside(
 
 
 def _paste(
-    canvas: LabelledImage, cutout: PastedObject, placement: Placement, number: int, random: Generator
+    canvas: LabelledImage,
+    cutout: PastedObject,
+    placement: Placement,
+    poses: Poses,
+    number: int,
+    random: Generator,
 ) -> Boxes:
     """Draws a stretched and tilted cut-out over a frame, and returns its box. With the number 0, it is background."""
     x, y, scale = placement
-    stretch = PASTING.max_stretch ** random.uniform(-0.5, 0.5)
+    stretch = poses.max_stretch ** random.uniform(-0.5, 0.5)
     height = max(PASTING.min_side_px, round(cutout.mask.shape[0] * scale / stretch))
     width = max(PASTING.min_side_px, round(cutout.mask.shape[1] * scale * stretch))
     sprite = _sprite(cutout, height, width, random)
-    transform = cv2.getRotationMatrix2D((width / 2, height / 2), random.normal(0, PASTING.tilt_degrees), 1.0)
+    transform = cv2.getRotationMatrix2D((width / 2, height / 2), random.normal(0, poses.tilt_degrees), 1.0)
     transform[:, 2] += x - width / 2, y - height / 2
     layer = cv2.warpAffine(sprite, transform, canvas.objects.shape[::-1])
     place = around(layer[..., 3] > 0)

@@ -32,13 +32,12 @@ from gwm_model.networks.prototypes import fit_prototypes
 class HeadTrainingSettings:
     """The tuned values of the head's training."""
 
-    learning_rate: float = 6e-3
+    learning_rate: float = 3e-3
     warmup_share: float = 0.1
     """The learning rate rises during this first share of the steps."""
     decay_share: float = 0.7
     """It falls to zero during this last share."""
-    weight_decay: float = 0.5
-    """With a weaker decay, the head learns its few objects by heart, and finds fewer in new scenes."""
+    weight_decay: float = 0.05
     max_gradient_norm: float = 2.0
     channel_dropout: float = 0.2
     """The share of the backbone's channels that are dropped in each sample."""
@@ -56,6 +55,8 @@ class HeadTrainingSettings:
 
 
 TRAINING = HeadTrainingSettings()
+FOR_NEW_SCENES = HeadTrainingSettings(learning_rate=6e-3, weight_decay=0.5)
+"""For a head that learns from videos. With a weaker decay, it learns their objects by heart, and finds fewer others."""
 
 
 class HeadSample(NamedTuple):
@@ -160,11 +161,20 @@ def new_head(channels: Sequence[int], seed: int) -> InstanceHead:
 class HeadTrainer:
     """An instance head with its optimiser. A step's batch follows from the seed and the step's number."""
 
-    def __init__(self, head: InstanceHead, device: torch.device, num_steps: int, batch_size: int, seed: int):
+    def __init__(
+        self,
+        head: InstanceHead,
+        device: torch.device,
+        num_steps: int,
+        batch_size: int,
+        seed: int,
+        settings: HeadTrainingSettings = TRAINING,
+    ):
+        self._settings = settings
         self.head = head.to(device, memory_format=torch.channels_last)  # type: ignore[call-overload]
         self.num_steps = num_steps
         self.optimizer = make_adamw(
-            head.parameters(), TRAINING.learning_rate, weight_decay=TRAINING.weight_decay
+            head.parameters(), settings.learning_rate, weight_decay=settings.weight_decay
         )
         self.module: nn.Module = InstanceLoss(head)
         self._batch_size = batch_size
@@ -180,7 +190,9 @@ class HeadTrainer:
             return {"loss": loss}
 
         set_learning_rate(self.optimizer, self._learning_rate(step))
-        metrics = update_weights(self.module, self.optimizer, forward_backward, TRAINING.max_gradient_norm)
+        metrics = update_weights(
+            self.module, self.optimizer, forward_backward, self._settings.max_gradient_norm
+        )
         return as_floats(metrics)
 
     def _batch(
@@ -190,19 +202,19 @@ class HeadTrainer:
         random = np.random.default_rng([self._seed, 1, step])
         draws = random.random(self._batch_size)
         dropout_shape = self._batch_size, 1, 1, self.head.stem.in_channels
-        is_kept = random.random(dropout_shape, np.float32) > TRAINING.channel_dropout
+        is_kept = random.random(dropout_shape, np.float32) > self._settings.channel_dropout
         batch = [samples[int(draws[slot] * len(samples))] for slot, samples in samples_by_slot.items()]
         features = torch.stack([sample.features for sample in batch]).float()
-        dropout = is_kept[[*samples_by_slot]] / np.float32(1 - TRAINING.channel_dropout)
+        dropout = is_kept[[*samples_by_slot]] / np.float32(1 - self._settings.channel_dropout)
         features.mul_(torch.from_numpy(dropout).to(features.device, non_blocking=True))
         fields = zip(*(sample.targets for sample in batch), strict=True)
         return features.permute(0, 3, 1, 2), Targets(*map(torch.stack, fields))
 
     def _learning_rate(self, step: int) -> float:
         return linear_schedule(
-            TRAINING.learning_rate,
+            self._settings.learning_rate,
             step,
             self.num_steps,
-            warmup_steps=TRAINING.warmup_share * self.num_steps,
-            decay_steps=TRAINING.decay_share * self.num_steps,
+            warmup_steps=self._settings.warmup_share * self.num_steps,
+            decay_steps=self._settings.decay_share * self.num_steps,
         )

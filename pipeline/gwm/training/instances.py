@@ -29,13 +29,14 @@ from gwm.training.instance_labels import InstanceLabeller, Labels, prefers_sam
 from gwm.training.log import Event
 from gwm.training.ranks import Ranks, gathered, summed
 from gwm_model.cores import in_lists
-from gwm_model.detector.augmentation import composite, scaled_composite
+from gwm_model.detector.augmentation import VARIED_POSES, composite, scaled_composite
 from gwm_model.detector.inference import detect_in_frame
 from gwm_model.detector.labels.image import LabelledImage, sizes_of
 from gwm_model.detector.scale import Scale, needs_close_ups, training_scale, with_room_for_close_ups
 from gwm_model.detector.settings import Calibration, HeadSettings
 from gwm_model.detector.tiles import FeatureExtractor
 from gwm_model.detector.training import (
+    FOR_NEW_SCENES,
     HeadSample,
     HeadTrainer,
     ignore_lookalikes,
@@ -219,7 +220,9 @@ class InstanceTraining:
             calibration = Calibration(tiles=self._sam_scale.tiles, object_px=self._sam_scale.object_px)
             head.settings = HeadSettings.for_labels("sam2", calibration)
             head.add_prototypes(channels[-1])
-        self._trainer = HeadTrainer(head, self._loader.device, self.num_steps, config.batch_size, config.seed)
+        self._trainer = HeadTrainer(
+            head, self._loader.device, self.num_steps, config.batch_size, config.seed, FOR_NEW_SCENES
+        )
         self._checkpoints = Checkpoints(self._folder)
         checkpoint, _ = ranks.newest_checkpoint(self._checkpoints)
         if checkpoint is not None:
@@ -364,6 +367,7 @@ class InstanceTraining:
             size_px,
             random,
             with_close_ups=needs_close_ups(scale),
+            poses=VARIED_POSES,
         )
         # SAM outlines only what is visible, so the boxes of covered and pasted objects follow that rule too.
         return LabelledImage.of_masks(pasted.image, pasted.objects)
