@@ -119,7 +119,8 @@ def _fitted_between(
     config: RefineConfig,
 ) -> Probabilities:
     """Returns the refined probabilities from one keyframe to the next, at the size of the graph cut."""
-    size_px = downscaled_size(*refined[keyframes[0]].shape, colour_cut.SIDE_PX)
+    height_px, width_px = refined[keyframes[0]].shape
+    size_px = downscaled_size(height_px, width_px, colour_cut.SIDE_PX)
     fitted = {end: interpolate_map(refined[end], size_px) for end in keyframes}
     for middles in motion.halve_until(keyframes, lambda span: span.agrees(fitted, MIN_REFINED_IOU)):
         for frame in middles:
