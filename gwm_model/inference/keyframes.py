@@ -5,7 +5,7 @@
 3. `carried_outputs` carries the network's probabilities to the frames between, and fits them to those frames' edges.
    Where the fitted masks of two frames are nearly the same, it only carries these.
 
-The values were chosen on DAVIS's training videos, and infra/benchmarks/keyframes.py scores them on others.
+The values were chosen on DAVIS's training videos and on FBMS, and infra/benchmarks/keyframes.py scores them on others.
 """
 
 from collections.abc import Callable, Mapping, Sequence

@@ -4,6 +4,7 @@ Chains of such short flows follow fast objects better than one flow to the keyfr
 This module needs no torch, so that the processes that decode frames can choose the keyframes.
 """
 
+from bisect import bisect
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache, reduce
@@ -46,6 +47,11 @@ SURE = 0.8
 """A component of a mask is surely an object if its probability exceeds this somewhere."""
 MIN_OBJECT_IOU = 0.5
 """The IoU that two masks must have in each such object, because a small one hardly counts beside a large one."""
+LOST_ERROR_LEVELS = 8
+"""A pixel is lost if the masks of both ends disagree there, and the colours of both have a larger error than this."""
+MAX_LOST_SHARE = 0.125
+"""The share of a mask that may be lost. Without this limit, the network would see a quarter less of fast footage, but
+carried masks would lack a walker's leg or a racket, which the flow cannot follow."""
 MEAN_OF_CHANNELS = np.full(3, 1 / 3, np.float32)
 
 
@@ -68,20 +74,33 @@ class FrameMotion:
         """
         pictures = [_picture_of(frame) for frame in frames]
         is_cut = find_cuts(pictures)
-        keyframes = {0, len(frames) - 1}
-        keyframes |= {index for index, position in enumerate(positions) if position % MAX_GAP_FRAMES == 0}
         estimator = _flow_estimator()
         flows = {}
+        last_frames = []
         for index, (position, following) in enumerate(pairwise(positions)):
             if is_cut[index] or following != position + 1 or following % SECTION_FRAMES == 0:
-                keyframes |= {index, index + 1}
+                last_frames.append(index)
             else:
                 flows[index, index + 1] = _flow(estimator, pictures[index], pictures[index + 1])
                 flows[index + 1, index] = _flow(estimator, pictures[index + 1], pictures[index])
-        motion = FrameMotion(pictures, flows, sorted(keyframes))
-        for middles in motion.halve_until(motion.keyframes, Span.is_explained):
-            keyframes.update(middles)
-        return replace(motion, keyframes=sorted(keyframes))
+        motion = FrameMotion(pictures, flows, keyframes=())
+        keyframes = [0]
+        for last in [*last_frames, len(frames) - 1]:
+            while keyframes[-1] < last:
+                keyframes.append(motion._next_keyframe(keyframes[-1], last))
+            keyframes.append(last + 1)
+        return replace(motion, keyframes=keyframes[:-1])
+
+    def _next_keyframe(self, keyframe: int, last: int) -> int:
+        """Searches, up to `last`, for the farthest frame that together with a keyframe explains those between."""
+
+        def leaves_unexplained(end: int) -> bool:
+            return not Span(self, keyframe, end).is_explained()
+
+        farthest = min(keyframe + MAX_GAP_FRAMES, last)
+        if not leaves_unexplained(farthest):
+            return farthest
+        return keyframe + 1 + bisect(range(keyframe + 2, farthest), False, key=leaves_unexplained)
 
     @property
     def size_px(self) -> tuple[int, int]:
@@ -123,7 +142,7 @@ class Span:
         return all(map(self._explains, likeliest_first))
 
     def agrees(self, probabilities: Probabilities, min_iou: float) -> bool:
-        """Returns whether the masks of both ends have this IoU in the middle frame, and share each sure object."""
+        """Returns whether the ends' masks have this IoU in the middle frame, lose little, and share sure objects."""
         size_px = self._pictures[self._middle].shape[:2]
         first, last = (
             _warped(interpolate_map(probabilities[end], size_px), flows[self._middle])
@@ -133,7 +152,12 @@ class Span:
             return False
         in_both = np.minimum(first, last) > 0.5
         highest = np.maximum(first, last)
-        sure_objects = [part for part in separate_objects(highest > 0.5) if highest[part].max() > SURE]
+        in_either = highest > 0.5
+        least_error = np.minimum(*(self._colour_error(end, self._middle) for end in self._flows_to))
+        is_lost = in_either & ~in_both & (least_error > LOST_ERROR_LEVELS)
+        if is_lost.sum() > MAX_LOST_SHARE * in_either.sum():
+            return False
+        sure_objects = [part for part in separate_objects(in_either) if highest[part].max() > SURE]
         return all(in_both[part].mean() >= MIN_OBJECT_IOU for part in sure_objects)
 
     def carried(self, probabilities: Probabilities, frame: int) -> Float[np.ndarray, "H W"]:
@@ -145,12 +169,16 @@ class Span:
         weights = []
         for end, flows in self._flows_to.items():
             carried.append(_warped(probabilities[end], _resized(flows[frame], probabilities[end].shape)))
-            difference = cv2.absdiff(_warped(self._pictures[end], flows[frame]), self._pictures[frame])
-            error = cv2.blur(difference.astype(np.float32) @ MEAN_OF_CHANNELS, NEIGHBOURS.shape)
-            mismatch = (1 + (error / QUARTER_WEIGHT_LEVELS) ** 2) ** 2
+            mismatch = (1 + (self._colour_error(end, frame) / QUARTER_WEIGHT_LEVELS) ** 2) ** 2
             weights.append(1 / (abs(frame - end) * mismatch))
         share = cv2.resize(weights[0] / (weights[0] + weights[1]), carried[0].shape[::-1])
         return np.asarray(share * carried[0] + (1 - share) * carried[1], np.float32)
+
+    def _colour_error(self, end: int, frame: int) -> Float[np.ndarray, "h w"]:
+        """Returns how much a frame's colours differ from those that are carried there from one end, in levels."""
+        carried = _warped(self._pictures[end], self._flows_to[end][frame])
+        difference = cv2.absdiff(carried, self._pictures[frame])
+        return np.asarray(cv2.blur(difference.astype(np.float32) @ MEAN_OF_CHANNELS, NEIGHBOURS.shape))
 
     def _explains(self, frame: int) -> bool:
         """Returns whether each square of a frame has the colours of the ends; each pixel may come from either."""

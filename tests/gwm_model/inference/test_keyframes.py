@@ -12,11 +12,11 @@ import torch
 from gwm_model.config import RefineConfig
 from gwm_model.detector.interface import NetworkOutput
 from gwm_model.images import InputSize, digest_of
-from gwm_model.inference.keyframes import carried_outputs, predict_keyframes
+from gwm_model.inference.keyframes import MIN_IOU, carried_outputs, predict_keyframes
 from gwm_model.inference.postprocess import Prediction, postprocess
 from gwm_model.inference.predictor import VideoPredictor
 from gwm_model.postprocessing import carrying
-from gwm_model.postprocessing.carrying import MAX_GAP_FRAMES, FrameMotion
+from gwm_model.postprocessing.carrying import MAX_GAP_FRAMES, FrameMotion, Span
 from gwm_model.postprocessing.components import iou
 
 SIZE_PX = (126, 224)
@@ -143,6 +143,27 @@ def test_the_network_sees_more_frames_where_its_masks_disagree() -> None:
     predictions, seen = segment(frames)
     assert {5, 6} <= set(seen)
     assert worst_iou(predictions, is_red(frames)) > 0.9
+
+
+@pytest.mark.parametrize(("colour_change", "agrees"), [(0, True), (20, False)])
+def test_masks_may_differ_in_a_limb_only_where_the_flow_is_right(colour_change: int, agrees: bool) -> None:
+    pictures = np.full((3, *SIZE_PX, 3), 100, np.uint8)
+    leg = np.s_[80:120, 100:108]
+    pictures[1][leg] += colour_change
+    body = np.zeros(SIZE_PX, np.float32)
+    body[30:80, 90:115] = 1
+    with_leg = body.copy()
+    with_leg[leg] = 1
+    at_rest = np.zeros((*SIZE_PX, 2), np.float32)
+    motion = FrameMotion(list(pictures), {(1, 0): at_rest, (1, 2): at_rest}, keyframes=[0, 2])
+    assert Span(motion, 0, 2).agrees({0: body, 2: with_leg}, MIN_IOU) == agrees
+
+
+def test_keyframes_lie_as_far_apart_as_they_can() -> None:
+    frames = pan(2 * MAX_GAP_FRAMES)
+    cv2.circle(frames[11], (150, 40), 5, RED, -1)
+    motion = FrameMotion.of(list(frames.transpose(0, 3, 1, 2)), range(len(frames)))
+    assert motion.keyframes == [0, 11, 11 + MAX_GAP_FRAMES, len(frames) - 1]
 
 
 def test_nothing_is_carried_over_a_cut() -> None:
