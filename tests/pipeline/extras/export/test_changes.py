@@ -120,7 +120,7 @@ def test_an_export_leaves_out_or_reports_outdated_results(
     unfit = {"label_studio"} if kind in ("tar", "video") else set()
     unfit |= set() if inputs.num_images > 1 else {*VIDEO_FORMATS, *FLOW_FORMATS}
     for step in (change, None) if change == "moved and rerun" else (change,):
-        segment_stages.run(segment_stages.config(images=inputs.spec))
+        segment_stages.run(segment_stages.config(images=inputs.spec, write_objects=inputs.num_images > 1))
         if inputs.num_images > 1:
             stages.run(stages.config(videos=inputs.spec))
         if step:
@@ -223,7 +223,7 @@ def test_evaluate_refuses_the_masks_of_replaced_inputs_and_counts_moved_ones_onc
         if truth == "stored frames":
             stages.run(stages.config(videos=inputs.spec))
             return {"flow": str(tmp_path / "flow"), "model": segment_stages.model}
-        segment_stages.run(segment_stages.config(images=inputs.spec))
+        segment_stages.run(segment_stages.config(images=inputs.spec, write_objects=truth == "tracks"))
         return {"masks": str(tmp_path / "masks")}
 
     def scores() -> bytes:
