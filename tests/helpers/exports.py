@@ -16,9 +16,9 @@ def exported(format: str, output: Path | str, **values: Any) -> dict[str, Any]: 
 class Masks:
     """Masks of all inputs below a folder."""
 
-    def __init__(self, images: Path | str, output: Path | str, model: str) -> None:
+    def __init__(self, images: Path | str, output: Path | str, model: str, **options: Any) -> None:
         self.images, self.url = str(images), str(output)
         stages = StagesOfSegment(Path(), model)
-        config = stages.config(images=self.images, output=self.url)
+        config = stages.config(images=self.images, output=self.url, **options)
         stages.run(config)
         self.rows = stages.masks(config)

@@ -48,7 +48,7 @@ def export(tiny_model: str, tmp_path_factory: pytest.TempPathFactory) -> Export:
         cv2.imwrite(str(folder / f"photos/images/{name}.jpg"), moving_texture(1, 48, 64, seed)[0])
     Masks(folder / "photos/images", folder / "photos-masks", tiny_model)
     for name in ("both", "one"):
-        Masks(folder / name, folder / f"{name}-masks", tiny_model)
+        Masks(folder / name, folder / f"{name}-masks", tiny_model, write_objects=True)
         stages = StagesOfPrepare(folder)
         stages.run(stages.config(videos=str(folder / name), output=str(folder / f"{name}-flow")))
 
