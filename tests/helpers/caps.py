@@ -6,11 +6,14 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 from tests.helpers.servers import free_port
 
 MAX_MEMORY_BYTES, MAX_CPU_S = 2 * 10**9, 10
+MAX_SERVER_CPU_S = 60
+"""A server also loads its networks, which alone can take MAX_CPU_S on a busy machine."""
 ENVIRONMENT = {"OMP_NUM_THREADS": "1", "ARROW_DEFAULT_MEMORY_POOL": "system"}
 """Arrow's usual allocator reserves a gigabyte that it does not use, and that would count."""
 WITHOUT_RAY = (
@@ -18,17 +21,17 @@ WITHOUT_RAY = (
 )
 
 
-def set_caps() -> None:
+def set_caps(max_cpu_s: int = MAX_CPU_S) -> None:
     resource.setrlimit(resource.RLIMIT_DATA, (MAX_MEMORY_BYTES, resource.RLIM_INFINITY))
-    resource.setrlimit(resource.RLIMIT_CPU, (MAX_CPU_S, resource.RLIM_INFINITY))
+    resource.setrlimit(resource.RLIMIT_CPU, (max_cpu_s, resource.RLIM_INFINITY))
 
 
-def started(folder: Path, *arguments: str) -> subprocess.Popen[str]:
+def started(folder: Path, *arguments: str, max_cpu_s: int = MAX_CPU_S) -> subprocess.Popen[str]:
     return subprocess.Popen(
         [sys.executable, "-c", WITHOUT_RAY, *arguments],
         cwd=folder,
         env=os.environ | ENVIRONMENT,
-        preexec_fn=set_caps,
+        preexec_fn=partial(set_caps, max_cpu_s),
         stderr=subprocess.PIPE,
         text=True,
     )
@@ -45,7 +48,7 @@ def capped(folder: Path, *arguments: str) -> tuple[int, str]:
 @contextmanager
 def capped_server(folder: Path, *arguments: str) -> Iterator[str]:
     """Runs a command that serves a page, and yields the address that it prints."""
-    with started(folder, *arguments, f"port={free_port()}") as server:
+    with started(folder, *arguments, f"port={free_port()}", max_cpu_s=MAX_SERVER_CPU_S) as server:
         try:
             words = (word for line in server.stderr for word in line.split())
             yield next(word for word in words if word.startswith("http://127.0.0.1")).rstrip(";")
