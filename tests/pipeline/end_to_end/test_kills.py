@@ -227,9 +227,7 @@ def test_an_interrupted_run_says_so_and_a_rerun_goes_on(references: dict[str, Jo
 
 
 @pytest.mark.slow
-def test_a_terminated_and_a_killed_training_go_on_when_they_are_run_again(
-    train_config: TrainConfig, one_process: Any
-) -> None:
+def test_a_terminated_and_a_killed_training_go_on_when_they_are_run_again(train_config: TrainConfig) -> None:
     config = replace(train_config, num_steps=240, checkpoint_every_steps=20, log_every_steps=20)
     config = replace(config, picture_every_steps=1000)
     job = Job(["train", *words_of(config)], Path(config.output))
@@ -244,5 +242,6 @@ def test_a_terminated_and_a_killed_training_go_on_when_they_are_run_again(
     assert not job.files("segmenter.json")
     job.finish()
     whole = replace(config, output=config.output + "-whole")
-    one_process.train(whole)
-    assert job.result() == Job([], Path(whole.output)).result()
+    uninterrupted = Job(["train", *words_of(whole)], Path(whole.output))
+    uninterrupted.finish()
+    assert job.result() == uninterrupted.result()
