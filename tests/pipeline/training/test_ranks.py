@@ -158,7 +158,7 @@ thread.join()
 """
 
 
-def test_a_run_moves_on_when_its_machine_is_taken_away(train_config: TrainConfig, one_process) -> None:
+def test_a_run_moves_on_when_its_machine_is_taken_away(train_config: TrainConfig) -> None:
     """A cluster of three Ray nodes; the one with the worker is drained, as before a preemption, and then removed."""
     config = replace(
         train_config,
@@ -182,5 +182,5 @@ def test_a_run_moves_on_when_its_machine_is_taken_away(train_config: TrainConfig
     assert 0 < int(step) < 1000
     assert moved == "moved"
     whole = replace(config, output=train_config.output)
-    one_process.train(whole)
+    train(whole)
     assert_equal_results(config, whole)
