@@ -13,7 +13,7 @@ from tests.helpers.servers import free_port
 
 MAX_MEMORY_BYTES, MAX_CPU_S = 2 * 10**9, 10
 MAX_SERVER_CPU_S = 60
-"""A server also loads its networks, which alone can take MAX_CPU_S on a busy machine."""
+"""A server's start counts too, and with it `gwm review` needs more than MAX_CPU_S on a busy machine."""
 ENVIRONMENT = {"OMP_NUM_THREADS": "1", "ARROW_DEFAULT_MEMORY_POOL": "system"}
 """Arrow's usual allocator reserves a gigabyte that it does not use, and that would count."""
 WITHOUT_RAY = (
