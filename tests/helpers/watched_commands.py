@@ -38,8 +38,8 @@ def wait_for(file: Path, most_s: float = float("inf")) -> None:
 class Watched:
     """Makes a network's stage wait for the file `go`, and take UNIT_S seconds for a unit until there is `hurry`."""
 
-    def __init__(self, *given: Any) -> None:
-        super().__init__(*given)
+    def __init__(self, *given: Any, **named: Any) -> None:
+        super().__init__(*given, **named)
         self._notes, self._unit_s = Path(os.environ["NOTES"]), float(os.environ["UNIT_S"])
         self._notes.touch()
 

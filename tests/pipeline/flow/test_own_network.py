@@ -183,7 +183,7 @@ def test_torchvisions_raft_gives_gwms_flow_on_a_worker_that_shares_no_files(
         pytest.skip("this user cannot make network namespaces")
     weights = str(test_data / "weights/raft-small.pth")
     write_video(tmp_path / "a.mp4", render_scene(0, num_frames=3, height_px=100, width_px=150).frames)
-    raft = {"estimator": "raft_small", "weights": weights, "precision": "float32"}
+    raft = {"estimator": "raft_small", "weights": weights, "precision": "float32", "iterations": 12}
     gwm.prepare(tmp_path / "a.mp4", tmp_path / "expected", estimate_flow=raft, decode={"short_side_px": None})
 
     shell = """export AWS_ENDPOINT_URL=http://10.0.0.1:8333 AWS_REGION=us-east-1 RAY_AUTH_MODE=disabled
