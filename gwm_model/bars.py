@@ -187,7 +187,11 @@ def _margins(image: Image) -> tuple[int, int, int, int] | None:
 
 def _bars(differs: Bool[np.ndarray, "H W"], *, is_black: bool) -> tuple[int, int, int, int] | None:
     """Returns the widths of letterbox bars (top, bottom, left, right) or None; `differs` marks non-bar colours."""
-    (top, bottom), (left, right) = (_flat_ends(differs.mean(axis), is_black=is_black) for axis in (1, 0))
+    sums = (cv2.reduce(differs.view(np.uint8), axis, cv2.REDUCE_SUM, dtype=cv2.CV_32S) for axis in (1, 0))
+    shares = (
+        each.ravel() * each.size / differs.size for each in sums
+    )  # in a tenth of the time of NumPy's means
+    (top, bottom), (left, right) = (_flat_ends(each, is_black=is_black) for each in shares)
     (height, width), margins = differs.shape, (top, bottom, left, right)
     inside = differs[top : height - bottom, left : width - right]
     if not any(margins) or min(inside.shape[0] / height, inside.shape[1] / width) < SMALLEST:

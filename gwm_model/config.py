@@ -75,8 +75,8 @@ class FlowEstimatorConfig:
     weights: str = "pretrained"
     """`pretrained`, a torchvision weights name, or a path or URL to a checkpoint; unused by `dis`."""
     iterations: int | Literal["auto"] = "auto"
-    """The number of RAFT's updates. auto: 3 to 12 in each part of a frame, until its flow has settled, or what an
-    existing output has. Other estimators use their own defaults."""
+    """The number of RAFT's updates. auto is what an existing output has, or else 12 on GPUs, and on CPUs 3 to 12
+    in each part of a frame, until its flow has settled. Other estimators use their own defaults."""
     precision: Precision = "auto"
     """auto: bfloat16 where that is faster, which moves the flow by 0.01 px on average, and else float32."""
 

@@ -10,11 +10,11 @@ from jaxtyping import UInt8
 from torch import Tensor, nn
 from torch.export import Dim, ExportedProgram
 
-from gwm_model.config import RefineConfig
+from gwm_model.config import MergeConfig, RefineConfig
 from gwm_model.detector.decoding.merging import GRAPH_METADATA_KEY
-from gwm_model.inference.merge import drop_full_masks, foreground_probability
+from gwm_model.inference.network import Batch, MaskNetwork
 from gwm_model.inference.object_finder import ObjectFinder
-from gwm_model.inference.region_predictor import as_two_regions
+from gwm_model.inference.region_merger import RegionMerger
 from gwm_model.networks.segmenter import Segmenter
 from gwm_model.postprocessing.decoder import load_decoder
 
@@ -30,7 +30,7 @@ EXAMPLES = 2
 class ObjectNetwork(nn.Module):
     """Resized images of any aspect ratio -> probabilities of the K regions on the network's grid, and of the object.
 
-    This is `ObjectFinder.predict` for still images in float32, with the decoder. It leaves out what a fixed graph
+    This is `MaskNetwork` for still images in float32, with the mask refiner. It leaves out what a fixed graph
     cannot follow: bars, stray parts and crop refinement. Where these do not matter, it gives gwm's masks of an image
     from `ObjectFinder.resize(image, still=True)`.
     """
@@ -38,20 +38,20 @@ class ObjectNetwork(nn.Module):
     def __init__(self, segmenter: Segmenter):
         super().__init__()
         self.segmenter = segmenter
-        self.finder = ObjectFinder(segmenter=segmenter, refine=RefineConfig(method="decoder"))
-        self.decoder = deepcopy(load_decoder(self.finder.device)).to(memory_format=torch.contiguous_format)
+        device = next(segmenter.parameters()).device
+        self.decoder = deepcopy(load_decoder(device)).to(memory_format=torch.contiguous_format)
 
     def forward(self, images: UInt8[Tensor, "B 3 H W"]) -> tuple[Tensor, ...]:
         """Region and object probabilities of RGB images, and the instance head's cells if there is one."""
-        logits, maps = self.segmenter.forward_resized(images.float() / 255, still=True)
-        masks = logits.softmax(1)
-        features = self.segmenter.compared_features(maps)
-        if self.segmenter.finds_objects(still=True):
-            coarse = as_two_regions(masks, features)[:, 1]
-        else:
-            coarse = foreground_probability(masks, *self.finder.sides(masks, features))
-        cells = [self.segmenter.instance_cells(maps)] if self.segmenter.finds_instances else []
-        return masks, self.decoder(images, drop_full_masks(coarse), self.finder.refine), *cells
+        network = MaskNetwork(
+            merger=RegionMerger(self.segmenter, MergeConfig(drop_stray_parts=False)),
+            refiner=self.decoder,
+            refine=RefineConfig(method="decoder", crop_refinement=False),
+        )
+        scaled = images.float() / 255
+        result = network(Batch(scaled, scaled))
+        cells = [self.segmenter.instance_cells(result.regions.maps)] if self.segmenter.finds_instances else []
+        return result.regions.masks, result.parts[0].maps, *cells
 
 
 def export_program(segmenter: Segmenter) -> ExportedProgram:

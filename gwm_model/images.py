@@ -16,7 +16,7 @@ import numpy.typing as npt
 Image = npt.NDArray[np.uint8]
 """An 8-bit RGB image [H, W, 3]."""
 Downscaled = Image | bytes
-"""A downscaled image, or its JPEG from `encode_downscaled`, which is decoded only if it is needed."""
+"""A downscaled image, or the JPEG of a large one, which is decoded only if it is needed."""
 DOWNSCALED_SIDE_PX = 854
 """Longest side of a downscaled image, as in DAVIS 480p: a larger mask is refined at this size and then enlarged."""
 JPEG_OPTIONS = [
@@ -106,7 +106,7 @@ def batches_by_key(keys: Mapping[int, Hashable], batch_size: int) -> Iterator[li
         yield from (indices[first : first + batch_size] for first in range(0, len(indices), batch_size))
 
 
-def digest_of(image: npt.NDArray[np.uint8]) -> str:
+def digest_of(image: npt.NDArray[Any]) -> str:
     """Returns a hash of an image's pixels."""
     return hashlib.blake2b(np.ascontiguousarray(image).data, digest_size=16).hexdigest()
 
@@ -145,12 +145,9 @@ def downscaled_size(height_px: int, width_px: int, side_px: int = DOWNSCALED_SID
     return max(1, round(height_px * scale)), max(1, round(width_px * scale))
 
 
-def encode_downscaled(image: Image) -> bytes:
-    """Downscales a video frame and encodes it as JPEG, so that a worker can hold hundreds of them.
-
-    The compression changes single pixels along a mask's edges, so every caller uses it: equal frames get equal masks.
-    """
-    return encode_image(resize_image(image, *downscaled_size(len(image), image.shape[1])))
+def downscaled(frame: Image) -> Image:
+    """Shrinks a video frame to the size at which its mask is made."""
+    return resize_image(frame, *downscaled_size(frame.shape[0], frame.shape[1]))
 
 
 def anchor_positions(num_frames: int, anchor_frames: int) -> list[int]:

@@ -6,7 +6,9 @@ from typing import TypeVar
 import torch
 from torch import Tensor
 
-Batch = TypeVar("Batch", Tensor, range)
+from gwm_model.errors import lacks_gpu_memory
+
+Batch = TypeVar("Batch", Tensor, range, list[int])
 T = TypeVar("T")
 
 MAX_PAIRS = 2**25
@@ -28,13 +30,13 @@ def in_bounded_batches(compute: Callable[..., Tensor], *batches: Tensor, pairs_p
 def in_halves(batch: Batch, compute: Callable[[Batch], T]) -> Iterator[T]:
     """Applies `compute` to a batch; where memory runs out, to its halves, down to single elements.
 
-    Raises torch.OutOfMemoryError where one element alone is too large.
+    Raises the device's error where one element alone is too large.
     """
     result = None
     try:
         result = compute(batch)
-    except torch.OutOfMemoryError:
-        if len(batch) == 1:
+    except RuntimeError as error:
+        if len(batch) == 1 or not lacks_gpu_memory(error):
             raise
     if result is not None:
         yield result

@@ -15,6 +15,8 @@ from torch import Tensor
 from gwm_model.config import MIN_CONFIDENCE
 from gwm_model.detector.objects import Category, Instance
 from gwm_model.images import Image
+from gwm_model.pickling import with_tensors_as_arrays
+from gwm_model.postprocessing.mask_runs import MaskRuns
 from gwm_model.postprocessing.sam import Sam
 
 
@@ -50,6 +52,7 @@ class NoObjects:
         return []
 
 
+@with_tensors_as_arrays
 @dataclass(frozen=True, slots=True)
 class NetworkOutput:
     """The output of a model that predicts a foreground, on its way from `Predictor.predict` to `postprocess`."""
@@ -59,7 +62,7 @@ class NetworkOutput:
     features: Float[Tensor, "C i j"] | None
     """The feature map by which patches are compared, or on request the deepest; None unless features were asked for."""
     probability: Float[Tensor, "g l"]
-    """The foreground probability: on a finer grid after crop refinement, at the input size after the mask refiner."""
+    """The foreground probability: on a finer grid after crop refinement, and as large as its refinement made it."""
     maps: tuple[Tensor, ...] = ()
     """All feature maps of the segmenter, from shallow to deep, if they were asked for."""
     is_refined: bool = False
@@ -70,6 +73,17 @@ class NetworkOutput:
     """The separate objects; None if the model has no detector, or if it did not run."""
     tiles: int = 1
     """The number of tiles along each side of the image."""
+
+
+@with_tensors_as_arrays
+@dataclass(frozen=True, slots=True)
+class FinishedOutput:
+    """A foreground whose mask was finished on the network's device. Its other fields are those of `NetworkOutput`."""
+
+    runs: MaskRuns
+    features: Float[Tensor, "C i j"] | None = None
+    object_score: float | None = None
+    raw_objects: RawObjects | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,4 +97,4 @@ class DetectorOutput:
     """Whether the image is unlike all that the model was trained on."""
 
 
-ModelOutput = NetworkOutput | DetectorOutput
+ModelOutput = NetworkOutput | FinishedOutput | DetectorOutput

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import groupby
-from typing import NamedTuple, cast
+from typing import Literal, NamedTuple, cast
 
 import numpy as np
 import torch
@@ -11,9 +11,9 @@ from jaxtyping import Float, UInt8
 from torch import Tensor
 from torch.nn import functional as F
 
-from gwm_model.config import InferencePrecision
 from gwm_model.cores import MOST_AT_ONCE, in_lists, on_device
 from gwm_model.detector.labels.image import LabelledImage
+from gwm_model.device_plan import Arithmetic
 from gwm_model.images import TILE_OVERLAP, Downscaled, Image, as_pixels, scaled_size, tile_zoom
 from gwm_model.memory import in_halves
 from gwm_model.networks.backbone import Backbone
@@ -56,7 +56,7 @@ class FeatureExtractor:
     """Passes images through a segmenter's backbone in batches. It never waits for a result of the device."""
 
     segmenter: Segmenter
-    precision: InferencePrecision
+    precision: Literal["auto"] | Arithmetic
     batch_size: int
     progress: Callable[[int], None] | None = None
     """It is called with the number of tiles in each finished batch."""

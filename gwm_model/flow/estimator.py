@@ -9,12 +9,11 @@ from jaxtyping import Float, UInt8
 from torch import Tensor
 
 from gwm_model.config import IMPORT_PATH, FlowNetwork, NewerEstimator, Precision
+from gwm_model.device_plan import plan_for
 from gwm_model.pickling import sent_by_value
 
 Pair = tuple[int, int]
 """The indices of two frames of a clip; the flow leads from the first to the second."""
-CPU_PAIRS, GPU_PAIRS = 8, 64
-"""The pairs in a batch of a flow network. A GPU is not busy with fewer."""
 DIS_MIN_SIDE_PX = 16
 """Smaller frames are padded by repeating the last row and column; OpenCV refuses them."""
 
@@ -119,7 +118,7 @@ class DisFlow:
 def load_flow_estimator(
     name: Literal[FlowNetwork, "dis"] | str,
     weights: str = "pretrained",
-    iterations: int | Literal["auto"] = "auto",
+    iterations: int | Literal["auto"] | None = None,
     device: str = "cpu",
     precision: Precision = "auto",
     *,
@@ -131,13 +130,15 @@ def load_flow_estimator(
     `weights`: `pretrained`, a torchvision weights name, or a path or an http(s) URL to a torchvision or an
     original (princeton-vl) checkpoint; newer networks take those of ptlflow.
     `iterations`: RAFT's updates; with `auto`, each part of a frame gets 3 to 12, until its flow has settled.
+    That is the default on a CPU, and 12 on a GPU.
     `pairs_per_batch`: bounds memory; by default 8, and 64 on a GPU, which is not busy with fewer.
     Raises WeightsError, a ValueError, for weights that do not fit.
     """
     if name == "dis":
         return FlowEstimator(DisFlow())
+    plan = plan_for(device)
     if pairs_per_batch is None:
-        pairs_per_batch = CPU_PAIRS if torch.device(device).type == "cpu" else GPU_PAIRS
+        pairs_per_batch = plan.batch_pairs
     options: dict[str, Any] = {"device": device, "precision": precision, "pairs_per_batch": pairs_per_batch}
     # torchvision and ptlflow take seconds to import.
     if IMPORT_PATH.fullmatch(name):
@@ -152,4 +153,6 @@ def load_flow_estimator(
     from gwm_model.flow.raft_weights import RaftName, load_raft_network
 
     network = load_raft_network(cast("RaftName", name), weights)
-    return FlowEstimator(Raft(network, iterations=iterations, **options))
+    return FlowEstimator(
+        Raft(network, iterations=plan.flow_updates if iterations is None else iterations, **options)
+    )

@@ -14,7 +14,7 @@ from jaxtyping import Float, UInt8
 from torch import Tensor, nn
 
 from gwm_model.config import Precision
-from gwm_model.errors import OwnNetworkError, first_line
+from gwm_model.errors import OwnNetworkError, first_line, lacks_gpu_memory
 from gwm_model.flow.batched import BatchedFlow
 from gwm_model.flow.raft_weights import weights_sha256
 from gwm_model.networks.precision import autocast
@@ -56,9 +56,9 @@ class OwnFlow(BatchedFlow):
         try:
             with autocast(self.device, self.precision):
                 flow = self.network(first.to(self.device) / 255, second.to(self.device) / 255)
-        except torch.OutOfMemoryError:
-            raise
         except Exception as error:
+            if lacks_gpu_memory(error):
+                raise
             failure = f"{self.import_path} failed on frames of shape {[*first.shape]}"
             raise OwnNetworkError(f"{failure}: {_described(error)}") from error
 

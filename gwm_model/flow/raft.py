@@ -16,6 +16,7 @@ from torch.nn import functional as F
 from torch.nn.utils import fuse_conv_bn_eval
 
 from gwm_model.config import Precision, unless_auto
+from gwm_model.errors import lacks_gpu_memory
 from gwm_model.flow.raft_updates import Cells, UpdateBlock, as_rows
 from gwm_model.flow.raft_weights import weights_sha256
 from gwm_model.networks.precision import autocast, precision_on
@@ -111,8 +112,8 @@ class Raft:
             batch = list(elements[done : done + self._batch_size(frames)])
             try:
                 result = compute(batch)
-            except torch.OutOfMemoryError:
-                if len(batch) == 1:
+            except RuntimeError as error:
+                if len(batch) == 1 or not lacks_gpu_memory(error):
                     raise
                 result = None
             if result is None:  # outside of the handler, whose traceback holds tensors

@@ -71,12 +71,13 @@ def decode_file(
     value_range: Sequence[float] | None = None,
     max_pixels: int = MAX_PIXELS,
     tiff_axes: str | None = None,
+    header: PIL.Image.Image | None = None,
 ) -> Image:
     """Decodes a file's bytes by OpenCV's flags, in its channel order (BGR); raises UnreadableImageError.
 
     `value_range` is black and white of an image with more than 8 bits: as in `range_for`, or None to measure them in
     this image. Colours are those that a viewer shows (`Original.shown`). `tiff_axes`, such as CYX, names the axes of a
-    TIFF in place of the file's own names.
+    TIFF in place of the file's own names. `header` is the result of `open_header`, if the caller has it.
     """
     if TIFF_MARK.match(encoded) and flags == cv2.IMREAD_GRAYSCALE:
         pixels = _decode_tiff(name, encoded, None, max_pixels, tiff_axes).pixels
@@ -84,7 +85,7 @@ def decode_file(
     if TIFF_MARK.match(encoded):
         return swapped(_decode_tiff(name, encoded, value_range, max_pixels, tiff_axes).shown())
     image = _as_stored(name, encoded, flags, value_range, max_pixels)
-    picture = None if flags == cv2.IMREAD_GRAYSCALE else open_header(encoded)
+    picture = None if flags == cv2.IMREAD_GRAYSCALE else header or open_header(encoded)
     if picture is None or looks_as_stored(picture):
         return image
     deep = _with_16_bits(encoded, picture) if picture.has_transparency_data else None

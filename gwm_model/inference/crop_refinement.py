@@ -1,26 +1,28 @@
 """Crop refinement: a crop around a small object passes the network a second time, enlarged.
 
 The network's patches are coarse for an object that leaves much of the image empty. Both predictions are averaged, on a
-grid that is fine enough for the second one.
+grid that is fine enough for the second one. Crops are stretched to a few shapes, so that they share their passes.
 """
 
-import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
-from jaxtyping import Float
+import numpy as np
+import torch
+from jaxtyping import Float, Int64
 from torch import Tensor
 from torch.nn import functional as F
 
-from gwm_model.images import Downscaled, Image, as_pixels
-from gwm_model.inference.transfer import to_cpu
-from gwm_model.postprocessing.components import around
+from gwm_model.inference.parts import Part, Rows, rows_of
+from gwm_model.transfer import download, upload_numbers
 
 MARGIN = 0.3
 """Fraction of the object's height and width that is added on each side."""
 CROP_SCALE = 0.7
 """Input scale for crops of still images, which do as well with half of the patches; video crops use full scale."""
-CROP_SHAPES = (1.0,)
-"""Crops of still images are stretched to squares, so that they all share batches."""
+STILL_SHAPES = (1.0,)
+"""The ratios of height to width in which the network sees the crops of still images."""
+FRAME_SHAPES = (2 / 5, 2 / 3, 1.0, 3 / 2, 5 / 2)
+"""Those for the crops of frames. Those of one video are alike, so a batch has few of them."""
 LARGEST_CROP = 0.5
 """Largest fraction of the image that a crop may cover to be worth its time."""
 LARGEST_CROP_BEFORE_REFINER = 0.3
@@ -30,69 +32,102 @@ FIRST_PASS_WEIGHT = 0.55
 MOST_CELLS = 4
 """Largest factor by which the first pass's grid is upsampled to merge in the crop's prediction."""
 
-Box = tuple[int, int, int, int]
-"""A box of grid cells: top, bottom, left and right."""
+Windows = Float[Tensor, "B 2 2"]
+"""For each image, a start and a stop along its height and along its width, as fractions of these."""
 
 
 def refine_by_crops(
-    coarse: Sequence[Float[Tensor, "h w"]],
-    images: Sequence[Downscaled],
-    predict: Callable[[Sequence[Image]], Sequence[Float[Tensor, "h w"]]],
+    coarse: Float[Tensor, "B h w"],
+    images: Float[Tensor, "B 3 H W"],
+    predict: Callable[[Float[Tensor, "N 3 I J"]], Float[Tensor, "N i j"]],
+    sizes_px: Sequence[tuple[int, int]],
     largest: float = LARGEST_CROP,
-) -> list[Float[Tensor, "h w"]]:
-    """Refines the probability maps of small objects by running `predict` on a crop around each and averaging."""
-    boxes = {}
-    crops = []
-    for index, probability in enumerate(to_cpu(coarse)):
-        box = surroundings(probability, largest)
-        if box is not None:
-            boxes[index] = box
-            crops.append(cropped(as_pixels(images[index]), box, probability.shape).copy())
-    refined = list(coarse)
-    for index, crop_probability in zip(boxes, predict(crops), strict=True):
-        refined[index] = averaged(coarse[index], crop_probability, boxes[index])
-    return refined
+) -> list[Part]:
+    """Refines the probability maps of small objects by running `predict` on a crop around each and averaging.
+
+    A crop is resized to the one of `sizes_px` that has most nearly its shape.
+    """
+    (on_host,) = download([surroundings(coarse)])
+    boxes = on_host.numpy()
+    sides = boxes[:, :, 1] - boxes[:, :, 0]
+    is_small = (sides[:, 0] > 0) & (sides.prod(1) <= largest * coarse.shape[1] * coarse.shape[2])
+    small = np.flatnonzero(is_small)
+    others = np.flatnonzero(~is_small)
+    parts = [Part(others, rows_of(coarse, others))] if len(others) else []
+    windows = (boxes / np.reshape(coarse.shape[1:], (2, 1))).astype(np.float32)
+    heights_px, widths_px = (np.diff(windows[small])[:, :, 0] * images.shape[2:]).T
+    shapes = np.divide(*np.transpose(sizes_px))
+    nearest = np.abs(np.log(np.outer(widths_px / heights_px, shapes))).argmin(1)
+    for number in np.unique(nearest):
+        rows = small[nearest == number]
+        own_windows = upload_numbers(windows[rows], coarse.device)
+        closer = predict(cropped(rows_of(images, rows), own_windows, sizes_px[number]))
+        factors = np.minimum(MOST_CELLS, np.ceil(closer.shape[1] / sides[rows, 0]))
+        parts += _blended(coarse, rows, closer, own_windows, factors)
+    return parts
 
 
-def surroundings(probability: Float[Tensor, "h w"], largest: float = LARGEST_CROP) -> Box | None:
-    """Returns the object's padded box in a probability map; None if empty or above `largest` of the map's area."""
-    mask = probability.cpu().numpy() > 0.5
-    if not mask.any():
-        return None
-    rows, columns = around(mask)
-    top, bottom = _with_margin(rows, mask.shape[0])
-    left, right = _with_margin(columns, mask.shape[1])
-    is_small = (bottom - top) * (right - left) <= largest * mask.size
-    return (top, bottom, left, right) if is_small else None
+def _blended(
+    coarse: Float[Tensor, "B h w"],
+    rows: Rows,
+    closer: Float[Tensor, "N i j"],
+    windows: Windows,
+    factors: Float[np.ndarray, " N"],
+) -> Iterator[Part]:
+    """Upsamples some rows of a batch's maps, each by its factor, and blends in the maps of their crops."""
+    for factor in np.unique(factors).tolist():
+        crops = np.flatnonzero(factors == factor)
+        whole = F.interpolate(rows_of(coarse, rows[crops])[:, None], scale_factor=factor, mode="bilinear")
+        yield Part(rows[crops], averaged(whole[:, 0], rows_of(closer, crops), rows_of(windows, crops)))
 
 
-def _with_margin(span: slice, num_cells: int) -> tuple[int, int]:
-    """Returns the start and stop of a span that is widened by MARGIN, within an axis of `num_cells`."""
-    margin = round(MARGIN * (span.stop - span.start))
-    return max(0, span.start - margin), min(num_cells, span.stop + margin)
+def surroundings(probability: Float[Tensor, "B h w"]) -> Int64[Tensor, "B 2 2"]:
+    """Returns the start and the stop of each object's padded box along the rows and the columns; zeros without one."""
+    mask = probability > 0.5
+    spans = []
+    for is_covered in (mask.any(2), mask.any(1)):
+        num_cells = is_covered.shape[1]
+        start = is_covered.byte().argmax(1)
+        stop = (num_cells - is_covered.flip(1).byte().argmax(1)) * is_covered.any(1)
+        margin = (MARGIN * (stop - start)).round().long()
+        spans.append(torch.stack([start - margin, stop + margin], 1).clamp(0, num_cells))
+    return torch.stack(spans, 1)
 
 
-def cropped(image: Image, box: Box, grid: Sequence[int]) -> Image:
-    """Crops an image to a box given in the coordinates of a probability map whose height and width are `grid`."""
-    top, bottom, left, right = box
-    rows = _pixel_span(top, bottom, grid[0], image.shape[0])
-    columns = _pixel_span(left, right, grid[1], image.shape[1])
-    return image[rows, columns]
+def cropped(
+    images: Float[Tensor, "B 3 H W"], windows: Windows, size_px: tuple[int, int]
+) -> Float[Tensor, "B 3 I J"]:
+    """Cuts a window out of each image, and resizes it to this height and width."""
+    y, x = (
+        torch.lerp(span[:, :1], span[:, 1:], _centres(side_px, images.device))
+        for side_px, span in zip(size_px, windows.unbind(1), strict=True)
+    )
+    return _sampled(images, y, x, "bicubic").clamp_(0, 1)
 
 
-def _pixel_span(start: int, stop: int, num_cells: int, num_pixels: int) -> slice:
-    """Converts a span of cells to one of pixels. It has at least one, although cells may be smaller than pixels."""
-    start_px = min(round(start * num_pixels / num_cells), num_pixels - 1)
-    stop_px = max(round(stop * num_pixels / num_cells), start_px + 1)
-    return slice(start_px, stop_px)
+def averaged(
+    whole: Float[Tensor, "B H W"], closer: Float[Tensor, "B i j"], windows: Windows
+) -> Float[Tensor, "B H W"]:
+    """Blends `closer`, the maps that were predicted for these windows, into the maps of the whole images."""
+    y, x = (
+        (_centres(num_cells, whole.device) - span[:, :1]) / (span[:, 1:] - span[:, :1])
+        for num_cells, span in zip(whole.shape[1:], windows.unbind(1), strict=True)
+    )
+    is_inside = ((y > 0) & (y < 1))[:, :, None] & ((x > 0) & (x < 1))[:, None]
+    second_pass = _sampled(closer[:, None], y, x, "bilinear")[:, 0]
+    return torch.lerp(whole, second_pass, (1 - FIRST_PASS_WEIGHT) * is_inside)
 
 
-def averaged(coarse: Float[Tensor, "h w"], closer: Float[Tensor, "i j"], box: Box) -> Float[Tensor, "H W"]:
-    """Upsamples the whole image's probability map, and blends in `closer`, the map predicted for the crop `box`."""
-    top, bottom, left, right = box
-    factor = min(MOST_CELLS, math.ceil(closer.shape[0] / (bottom - top)))
-    whole = F.interpolate(coarse[None, None], scale_factor=float(factor), mode="bilinear")[0, 0]
-    in_box = whole[factor * top : factor * bottom, factor * left : factor * right]
-    second_pass = F.interpolate(closer[None, None], in_box.shape, mode="bilinear")[0, 0]
-    in_box.lerp_(second_pass, 1 - FIRST_PASS_WEIGHT)  # a view, so this changes `whole`
-    return whole
+def _centres(num_cells: int, device: torch.device) -> Float[Tensor, " N"]:
+    """Returns the centres of an axis's cells, as fractions of it."""
+    return (torch.arange(num_cells, device=device) + 0.5) / num_cells
+
+
+def _sampled(
+    maps: Float[Tensor, "B C h w"], y: Float[Tensor, "B H"], x: Float[Tensor, "B W"], mode: str
+) -> Float[Tensor, "B C H W"]:
+    """Samples each map in these rows and columns, which are fractions of its height and width."""
+    grid = torch.stack(
+        [2 * x[:, None].expand(-1, y.shape[1], -1), 2 * y[:, :, None].expand(-1, -1, x.shape[1])], 3
+    )
+    return F.grid_sample(maps, grid - 1, mode, padding_mode="border", align_corners=False)

@@ -14,15 +14,15 @@ from functools import partial
 
 import numpy as np
 import torch
-from jaxtyping import Bool, Float
+from jaxtyping import Float
 from torch import Tensor
 
 from gwm_model.config import RefineConfig
 from gwm_model.cores import on_all_cores
 from gwm_model.detector.interface import NetworkOutput
-from gwm_model.images import Downscaled, as_pixels, downscaled_size, interpolate_map, resize_image
-from gwm_model.inference.postprocess import only_near, refined_probability
-from gwm_model.inference.predictor import Resized, VideoPredictor
+from gwm_model.images import Image, downscaled_size, interpolate_map, resize_image
+from gwm_model.inference.postprocess import near_region, refined_probability
+from gwm_model.inference.predictor import VideoPredictor, Watched
 from gwm_model.inference.video_decision import VideoDecision
 from gwm_model.postprocessing import colour_cut
 from gwm_model.postprocessing.carrying import FrameMotion, Probabilities, Span, gaps_between
@@ -33,33 +33,30 @@ MIN_REFINED_IOU = 0.92
 """Refined masks with this IoU are carried as they are. Below it, refining the frames between gains a point of J."""
 
 Map = Float[np.ndarray, "h w"]
-Watched = Sequence[Bool[np.ndarray, "H W"] | None]
-"""Each frame's region of interest; None for the whole frame."""
 
 
 def predict_keyframes(
     predictor: VideoPredictor,
     motion: FrameMotion,
-    images: Sequence[Downscaled],
-    resized: Sequence[Resized],
+    images: Sequence[Image],
     within: Watched,
 ) -> dict[int, NetworkOutput]:
     """Runs a network that needs no anchor frames on the keyframes; returns its outputs by frame, in their order.
 
     The arguments are those of `VideoPredictor.predict`, for all frames.
     """
+    predictor = predictor.with_options(cuts_frames=False)
     outputs: dict[int, NetworkOutput] = {}
     probabilities: dict[int, Map] = {}
 
     def predict(frames: Sequence[int]) -> None:
         predicted = predictor.predict(
-            [images[frame] for frame in frames] if images else [],
-            [resized[frame] for frame in frames],
+            [images[frame] for frame in frames],
             decision=VideoDecision.second_region(predictor.device),
         )
         for frame, output in zip(frames, predicted, strict=True):
             outputs[frame] = output
-            probabilities[frame] = only_near(output.probability, within[frame]).numpy()
+            probabilities[frame] = near_region(output.probability, within[frame]).numpy()
 
     predict(motion.keyframes)
     for middles in motion.halve_until(motion.keyframes, lambda span: span.agrees(probabilities, MIN_IOU)):
@@ -70,22 +67,22 @@ def predict_keyframes(
 def carried_outputs(
     motion: FrameMotion,
     outputs: Mapping[int, NetworkOutput],
-    images: Sequence[Downscaled],
+    images: Sequence[Image],
     config: RefineConfig,
     within: Watched,
 ) -> list[NetworkOutput]:
     """Returns an output for each frame, given those of `predict_keyframes`. A keyframe keeps its own mask.
 
-    `images` may be empty if `postprocess` needs none. Object scores are interpolated.
+    Object scores are interpolated.
     """
     gaps = gaps_between(outputs)
-    ends = sorted({end for gap in gaps for end in gap})
-    coarse = {end: only_near(outputs[end].probability, within[end]) for end in ends}
+    ends = sorted(outputs)
+    coarse = {end: near_region(outputs[end].probability, within[end]) for end in ends}
     has_edges_to_fit = config.needs_image and not outputs[0].is_refined
     refined: dict[int, Map] = {}
 
     def refine(end: int) -> Map:
-        return refined_probability(coarse[end], as_pixels(images[end]), config)
+        return refined_probability(coarse[end], images[end], config)
 
     def fill(gap: tuple[int, int]) -> Probabilities:
         span = Span(motion, *gap)
@@ -115,7 +112,7 @@ def _fitted_between(
     motion: FrameMotion,
     coarse_at: Callable[[int], Map],
     refined: Probabilities,
-    images: Sequence[Downscaled],
+    images: Sequence[Image],
     config: RefineConfig,
 ) -> Probabilities:
     """Returns the refined probabilities from one keyframe to the next, at the size of the graph cut."""
@@ -124,7 +121,7 @@ def _fitted_between(
     fitted = {end: interpolate_map(refined[end], size_px) for end in keyframes}
     for middles in motion.halve_until(keyframes, lambda span: span.agrees(fitted, MIN_REFINED_IOU)):
         for frame in middles:
-            picture = resize_image(as_pixels(images[frame]), *size_px)
+            picture = resize_image(images[frame], *size_px)
             fitted[frame] = refined_probability(torch.from_numpy(coarse_at(frame)), picture, config)
     for gap in gaps_between(fitted):
         span = Span(motion, *gap)

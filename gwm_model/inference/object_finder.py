@@ -1,69 +1,81 @@
-"""The predictor of a segmenter: `ObjectFinder.predict` is the network half of its inference.
+"""The predictor of a segmenter, which runs `MaskNetwork` on images of any shapes.
 
-1. The image is resized to about its aspect ratio, and loses its letterboxing (`uncrop.py`).
-2. The segmenter proposes K regions, which are merged into object and background (`region_predictor.py`).
-3. A crop around a small object takes step 2 a second time (`crop_refinement.py`).
-4. The mask refiner, by default only for still images, fits the probability to the image's edges.
+1. An image loses its letterboxing, and joins a batch of its shape (`batches.py`).
+2. The batch passes the network (`network.py`), the object probe and the instance head, all on their device.
+3. `predict` brings back the probabilities. From a GPU, `predict_masks` brings back only run lengths and scores.
 
-`postprocess` then makes the mask, on a CPU. Step 2 is the paper's inference, and can be read alone. This module also
-adds what only some models have: an object score, the instance head's output, and tiles (`tiles.py`).
+Tiles are added afterwards (`tiles.py`).
 """
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, Self, TypeVar
 
 import numpy as np
 import torch
-from jaxtyping import Bool, Float, UInt8
+from jaxtyping import Bool, Float, Int64, UInt8
 from torch import Tensor
 
-from gwm_model.bars import WHOLE, Content
-from gwm_model.config import InferencePrecision
+from gwm_model.config import InferencePrecision, MergeConfig
 from gwm_model.cores import in_lists, on_device, survive_fork
-from gwm_model.detector.inference import whole_views
-from gwm_model.detector.interface import NetworkOutput
+from gwm_model.detector.interface import ModelOutput, NetworkOutput
 from gwm_model.detector.settings import Calibration
 from gwm_model.detector.tiles import FeatureExtractor
+from gwm_model.device_plan import Arithmetic, plan_for
 from gwm_model.image_io.decoding import decode_file, swapped
-from gwm_model.images import Downscaled, Image, as_pixels, batches_by_key, digest_of, encode_downscaled
-from gwm_model.inference.crop_refinement import (
-    CROP_SCALE,
-    CROP_SHAPES,
-    LARGEST_CROP,
-    LARGEST_CROP_BEFORE_REFINER,
-    refine_by_crops,
+from gwm_model.images import (
+    Downscaled,
+    Image,
+    InputSize,
+    as_pixels,
+    batches_by_key,
+    digest_of,
+    downscaled,
 )
-from gwm_model.inference.keyframes import carried_outputs, predict_keyframes
-from gwm_model.inference.merge import drop_full_masks
-from gwm_model.inference.postprocess import only_near, postprocess
-from gwm_model.inference.predictor import Features, Resized, default_batch_size, pixels_of_tensor
-from gwm_model.inference.region_predictor import RegionPredictor
+from gwm_model.inference.batches import Computed, prepare, upload_batch
+from gwm_model.inference.network import (
+    MaskNetwork,
+    Regions,
+    as_images,
+    require_finite,
+)
+from gwm_model.inference.postprocess import postprocess
+from gwm_model.inference.predictor import Features, Resized, VideoPredictor, Watched, pixels_of_tensor
+from gwm_model.inference.region_merger import RegionMerger
 from gwm_model.inference.tiles import tiled_views, tiles_of, with_tiled_masks, with_tiled_view
-from gwm_model.inference.transfer import outputs_on_cpu
-from gwm_model.inference.uncrop import flow_without_bars, images_without_bars, uncropped
+from gwm_model.inference.uncrop import flow_without_bars
+from gwm_model.inference.video import decide_shots, predict_video
 from gwm_model.inference.video_decision import FrameFlow, VideoDecision
-from gwm_model.networks.heads import LinearProbe
-from gwm_model.networks.precision import floating_dtype
+from gwm_model.memory import in_halves
+from gwm_model.networks.backbone import Backbone
+from gwm_model.networks.cuda_settings import cuda_settings
+from gwm_model.networks.precision import floating_dtype, inference_precision, int8_obstacle
 from gwm_model.networks.segmenter import Segmenter
 from gwm_model.postprocessing.carrying import FrameMotion
-from gwm_model.postprocessing.decoder import decoded
+from gwm_model.postprocessing.colour_cut import resized
+from gwm_model.postprocessing.decoder import load_decoder
 from gwm_model.stills import Downscaler, input_size, shrink_quickly
+from gwm_model.transfer import upload
 
-Result = TypeVar("Result")
+Output = TypeVar("Output")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ObjectFinder(RegionPredictor):
+class ObjectFinder(VideoPredictor):
     """Finds the object in images and videos: a trained segmenter, with options for merging and refining its regions."""
 
+    segmenter: Segmenter
+    merge: MergeConfig = field(default_factory=MergeConfig)
+    merger: Backbone | None = None
+    """With merge.features=backbone, regions are merged by the features of this network."""
     cached_logits: Mapping[str, Float[Tensor, "i j"]] = field(default_factory=dict)
     """Precomputed patch logits of the linear probe, by `digest_of` the resized image; these skip the first pass."""
     with_instances: bool = True
     """Whether the instance head, if the segmenter has one, tells the objects of still images apart."""
+    cuts_frames: bool = True
+    """As in `MaskNetwork`."""
 
     def __post_init__(self) -> None:
         supervision = self.segmenter.supervision
@@ -74,175 +86,83 @@ class ObjectFinder(RegionPredictor):
     def predict(
         self,
         images: Sequence[Downscaled],
-        resized: Sequence[Resized] | None = None,
         *,
         decision: VideoDecision | None = None,
         flow: FrameFlow | None = None,
         features: Features = "none",
-        within: Sequence[Bool[np.ndarray, "H W"] | None] = (),
+        within: Watched = (),
     ) -> list[NetworkOutput]:
         """Runs the segmenter on still images or on frames of one shot; see `VideoPredictor.predict`."""
-        survive_fork(self.device.type)
-        still = decision is None
-        if still and self.tiles > 1:
+        if decision is None and self.tiles > 1:
             return self._predict_tiled(images, features, within)
-        if resized is None:
-            resized = [self.resize(image, still=still) for image in images]
-        contents = [self.content_of(image) for image in resized]
-        if any(content != WHOLE for content in contents):
-            if not still and not self.refine.needs_image:
-                images = ()  # video frames may lack them if no step reads them
-            images, resized = images_without_bars(
-                images, resized, contents, partial(self.resize, still=still)
-            )
-            if flow is not None:
-                flow = flow_without_bars(flow, contents)
+        return self._in_batches(images, Computed.with_maps, decision, flow, features, within)
 
-        outputs = self._predict_coarse(resized, decision, flow, features, contents)
-        if self.refine.runs("crop_refinement"):
-            outputs = self._refine_by_crops(outputs, images, decision)
-        if self.refine.uses_decoder(still=still):
-            outputs = self._run_mask_refiner(outputs, resized, contents, within)
-        outputs = outputs_on_cpu(outputs)
-        return [uncropped(output, content) for output, content in zip(outputs, contents, strict=True)]
-
-    def _predict_coarse(
+    def predict_masks(
         self,
-        resized: Sequence[Resized],
+        images: Sequence[Downscaled],
+        sizes_px: Sequence[tuple[int, int]],
+        *,
+        decision: VideoDecision | None = None,
+        flow: FrameFlow | None = None,
+        features: Features = "none",
+        within: Watched = (),
+        **_options: Any,
+    ) -> Sequence[ModelOutput]:
+        """Finishes the masks on a GPU, unless tiles, regions of interest, the CRF or SAM 2 need their maps."""
+        still = decision is None
+        has_later_steps = self.refine.needs_image and not self.network.refines(still=still)
+        needs_maps = has_later_steps or (still and self.tiles > 1) or any(each is not None for each in within)
+        if needs_maps or self.device.type == "cpu":
+            return self.predict(images, decision=decision, flow=flow, features=features, within=within)
+        return self._in_batches(images, lambda batch: batch.with_runs(sizes_px), decision, flow, features)
+
+    def _in_batches(
+        self,
+        images: Sequence[Downscaled],
+        finish: Callable[[Computed], list[Output]],
         decision: VideoDecision | None,
         flow: FrameFlow | None,
         features: Features,
-        contents: Sequence[Content],
-    ) -> list[NetworkOutput]:
-        """Runs the network's first pass, on whole images; the outputs stay on the device."""
+        within: Watched = (),
+    ) -> list[Output]:
+        """Runs the network on batches of equally shaped images; returns what `finish` makes of each, in their order."""
+        survive_fork(self.device.type)
+        network = self.network
         still = decision is None
         runs_instance_head = still and self.with_instances and self.finds_instances
         needs_maps = features in ("deepest", "all") or self.has_object_score or runs_instance_head
-
-        def predict_batch(batch: Tensor, indices: list[int]) -> list[NetworkOutput]:
-            regions, compared, *maps = self._forward_or_reuse(batch, decision, with_maps=needs_maps)
-            probabilities = self._merged(regions, compared, decision, _flow_of_frames(flow, indices))
-            outputs = _split_batch(regions, probabilities, compared, maps, features)
-            outputs = self._with_object_scores(outputs, maps)
-            if runs_instance_head:
-                outputs = self._with_raw_objects(outputs, maps, [contents[index] for index in indices])
-            return outputs
-
-        by_index: dict[int, NetworkOutput] = {}
-        if still and self.cached_logits and not needs_maps:
-            by_index = self._cached_outputs(resized)
-        missing = {index: image for index, image in enumerate(resized) if index not in by_index}
-        by_index |= self._map_batches(predict_batch, missing)
-        return [by_index[index] for index in range(len(resized))]
-
-    def _merged(
-        self,
-        regions: Float[Tensor, "B K h w"],
-        features: Float[Tensor, "B C i j"],
-        decision: VideoDecision | None,
-        flow: FrameFlow | None = None,
-    ) -> Float[Tensor, "B h w"]:
-        """Merges regions into the object's probability: by a shot's decision, or else for each still image alone."""
-        if decision is not None:
-            return self.probability_in_shot(regions, features, decision, flow)
-        return self._without_full_masks(self.object_probability(regions, features))
-
-    def _without_full_masks(self, probability: Float[Tensor, "B h w"]) -> Float[Tensor, "B h w"]:
-        """Empties the masks that fill their image, unless `merge.drop_full_masks` is off."""
-        return drop_full_masks(probability) if self.merge.drop_full_masks else probability
-
-    def _with_object_scores(self, outputs: list[NetworkOutput], maps: list[Tensor]) -> list[NetworkOutput]:
-        """Adds each image's `object_score` to a batch's outputs, if the segmenter has an object probe."""
-        probe = self.segmenter.object_probe
-        if probe is None:
-            return outputs
-        scores = probe.object_score(maps[-1])[:, 0]
-        return [replace(output, object_score=score) for output, score in zip(outputs, scores, strict=True)]
-
-    def _with_raw_objects(
-        self, outputs: list[NetworkOutput], maps: list[Tensor], contents: Sequence[Content]
-    ) -> list[NetworkOutput]:
-        """Runs the instance head on a batch's feature maps, and adds its results to the batch's outputs."""
-        views = whole_views(self.segmenter, maps, [content.window for content in contents])
-        return [replace(output, raw_objects=view) for output, view in zip(outputs, views, strict=True)]
-
-    def _cached_outputs(self, resized: Sequence[Resized]) -> dict[int, NetworkOutput]:
-        """Returns the first pass's outputs for the images that `cached_logits` has, by their indices."""
-        outputs = {}
-        for index, image in enumerate(resized):
-            logits = self.cached_logits.get(digest_of(image))
-            if logits is not None:
-                regions = LinearProbe.regions(logits.float().to(self.device)[None, None]).softmax(1)
-                probability = self._without_full_masks(regions[:, 1])
-                outputs[index] = NetworkOutput(regions[0], None, probability[0])
-        return outputs
-
-    def _map_batches(
-        self, predict_batch: Callable[[Tensor, list[int]], Iterable[Result]], images: Mapping[int, Resized]
-    ) -> dict[int, Result]:
-        """Calls `predict_batch` with batches of equally shaped images and their indices; returns results by index."""
-
-        def run(indices: list[int]) -> dict[int, Result]:
-            batch = torch.from_numpy(np.stack([images[index] for index in indices]))
-            return dict(zip(indices, predict_batch(batch, indices), strict=True))
-
-        shapes = {index: image.shape for index, image in images.items()}
-        results: dict[int, Result] = {}
-        for batch_results in on_device(self.device, run, batches_by_key(shapes, self._images_at_once)):
-            results |= batch_results
-            if self.progress:
-                self.progress(len(batch_results))
-        return results
-
-    def _refine_by_crops(
-        self, outputs: list[NetworkOutput], images: Sequence[Downscaled], decision: VideoDecision | None
-    ) -> list[NetworkOutput]:
-        """Returns the outputs with the probabilities of small objects refined by a second pass on crops."""
-        largest = LARGEST_CROP
-        if decision is None and self.refine.uses_decoder(still=True):
-            largest = LARGEST_CROP_BEFORE_REFINER
-        coarse = [output.probability for output in outputs]
-        refined = refine_by_crops(coarse, images, partial(self._predict_crops, decision), largest)
-        return [
-            replace(output, probability=probability)
-            for output, probability in zip(outputs, refined, strict=True)
+        known = self.cached_logits if features == "none" and not needs_maps else None
+        inputs = self.inputs
+        prepared = [
+            prepare(place, as_pixels(image), inputs, self.refine, still=still, known_logits=known)
+            for place, image in enumerate(images)
         ]
+        if flow is not None:
+            flow = flow_without_bars(flow, [image.content for image in prepared])
 
-    def _predict_crops(self, decision: VideoDecision | None, crops: Sequence[Image]) -> list[Tensor]:
-        """Returns the object's probability in each crop, which the network sees enlarged."""
-        still = decision is None
-        factor = CROP_SCALE if still else 1.0
-        crop_finder = replace(self, input_scales=[factor * scale for scale in self.input_scales])
+        @torch.inference_mode()
+        def compute(indices: list[int]) -> list[Output]:
+            some = [prepared[index] for index in indices]
+            result = network(upload_batch(some, self.device, decision, flow, within), needs_maps=needs_maps)
+            return finish(
+                Computed(some, result, self.segmenter, features, runs_instance_head=runs_instance_head)
+            )
 
-        def predict_batch(batch: Tensor, _indices: list[int]) -> Sequence[Tensor]:
-            regions, features = crop_finder._forward(batch, still=still)
-            return self._merged(regions, features, decision).unbind()
+        def compute_within_memory(indices: list[int]) -> dict[int, Output]:
+            outputs = [output for part in in_halves(indices, compute) for output in part]
+            return dict(zip(indices, outputs, strict=True))
 
-        resized = [crop_finder.resize(crop, still=still, shapes=CROP_SHAPES) for crop in crops]
-        by_index = self._map_batches(predict_batch, dict(enumerate(resized)))
-        return [by_index[index] for index in range(len(crops))]
-
-    def _run_mask_refiner(
-        self,
-        outputs: list[NetworkOutput],
-        resized: Sequence[Resized],
-        contents: Sequence[Content],
-        within: Sequence[np.ndarray | None],
-    ) -> list[NetworkOutput]:
-        """Returns the outputs with probabilities that follow the images' edges, near their regions of interest."""
-        coarse = [output.probability for output in outputs]
-        for index, region_of_interest in enumerate(within):
-            if region_of_interest is not None:
-                coarse[index] = only_near(coarse[index], contents[index].crop_maps(region_of_interest))
-        dtype = floating_dtype(self.device, self.precision)
-        refined = decoded(resized, coarse, self.refine, self._images_at_once, dtype)
-        return [
-            replace(output, probability=probability, is_refined=True)
-            for output, probability in zip(outputs, refined, strict=True)
-        ]
+        batches = batches_by_key({image.place: image.batch_key for image in prepared}, self._images_at_once)
+        by_index: dict[int, Output] = {}
+        with cuda_settings(self.device):
+            for outputs in on_device(self.device, compute_within_memory, batches):
+                by_index |= outputs
+                if self.progress:
+                    self.progress(len(outputs))
+        return [by_index[index] for index in range(len(images))]
 
     def _predict_tiled(
-        self, images: Sequence[Downscaled], features: Features, within: Sequence[np.ndarray | None]
+        self, images: Sequence[Downscaled], features: Features, within: Watched
     ) -> list[NetworkOutput]:
         """Runs `predict` on still images and on overlapping tiles of each; returns one merged output per image."""
         untiled = replace(self, tiles=1, with_instances=True)
@@ -271,6 +191,103 @@ class ObjectFinder(RegionPredictor):
             for index, tile_outputs in zip(indices, in_lists(batch_outputs, tiles_per_image), strict=True):
                 outputs[index] = with_tiled_masks(outputs[index], tile_outputs, self.tiles)
 
+    def regions(
+        self, images: UInt8[Tensor, "B 3 H W"], *, still: bool = False
+    ) -> tuple[Float[Tensor, "B K h w"], Float[Tensor, "B C i j"]]:
+        """Returns images' soft masks of K regions, and a feature map; raises FloatingPointError if not finite."""
+        network = self.network
+        input_px = self.inputs.for_image(images.shape[2], images.shape[3])
+
+        @torch.inference_mode()
+        def forward(pixels: Tensor) -> Regions:
+            return network.regions(resized(as_images(pixels.to(self.device)), input_px), still=still)
+
+        batches = torch.split(images, self._images_at_once)
+        by_batch = on_device(self.device, lambda batch: [*in_halves(batch, forward)], batches)
+        masks, features, _ = zip(*(part for parts in by_batch for part in parts), strict=True)
+        require_finite(torch.cat(masks).isfinite().all())
+        return torch.cat(masks), torch.cat(features)
+
+    def decide_by_anchors(self, anchors: Sequence[Image]) -> VideoDecision:
+        """Chooses a shot's foreground regions from its sample frames, which have one size."""
+        if not self.needs_anchors:
+            return VideoDecision.second_region(self.device)
+        middle_frame = anchors[len(anchors) // 2]
+        content = prepare(0, middle_frame, self.inputs, self.refine, still=False).content
+        pixels = upload([content.crop(frame) for frame in anchors], self.device).permute(0, 3, 1, 2)
+        regions, features = self.regions(pixels)
+        decision = self.region_merger.decide(regions, features)
+        # A GPU computes these frames again in less time than a CPU needs to recognise them by all frames' digests.
+        if self.device.type != "cpu":
+            return decision
+        images = resized(as_images(pixels), self.inputs.for_image(pixels.shape[2], pixels.shape[3]))
+        by_digest = {
+            digest_of(image.numpy()): (regions[row], features[row]) for row, image in enumerate(images)
+        }
+        return replace(decision, anchors=by_digest)
+
+    def cut(
+        self, masks: Float[Tensor, "B K h w"], features: Tensor, video_ids: Tensor | None = None
+    ) -> Int64[Tensor, "B K"]:
+        """Returns each region's side, 0 or 1, in the cut that suits this segmenter and the options of merging."""
+        return self.region_merger.cut(masks, features, video_ids)
+
+    def merges_regions(self, *, still: bool) -> bool:
+        """Returns whether the object must be chosen among the regions, as for MaskFormer and the U-Net."""
+        return not self.segmenter.finds_objects(still=still)
+
+    @property
+    def region_merger(self) -> RegionMerger:
+        """Merges the segmenter's regions into object and background."""
+        return RegionMerger(self.segmenter, self.merge, self.merger)
+
+    @property
+    def network(self) -> MaskNetwork:
+        """The segmenter with this finder's options, as one network of tensors."""
+        precision = self.resolved_precision
+        return MaskNetwork(
+            merger=self.region_merger,
+            refiner=load_decoder(self.device, floating_dtype(self.device, precision)),
+            refine=self.refine,
+            input_scales=self.input_scales,
+            precision=precision,
+            cuts_frames=self.cuts_frames,
+        )
+
+    @property
+    def resolved_precision(self) -> Arithmetic:
+        """The precision in use, never `auto`; ValueError if int8 is asked for and impossible."""
+        return inference_precision(self.segmenter, self.device, self.precision)
+
+    @property
+    def _images_at_once(self) -> int:
+        """The batch size in use: 1 in int8, where quantisation would amplify the rounding that depends on a batch."""
+        return 1 if self.resolved_precision == "int8" else self.batch_size
+
+    def int8_obstacle(self, device: str) -> str | None:
+        """Returns an error message that says why the segmenter cannot run in int8 on a device, or None if it can."""
+        return int8_obstacle(self.segmenter, device)
+
+    def to(self, device: str) -> Self:
+        """Moves the segmenter to a device, for all finders that share it."""
+        self.segmenter.to(device)
+        return self
+
+    @property
+    def device(self) -> torch.device:
+        """The device that holds the segmenter."""
+        return next(self.segmenter.parameters()).device
+
+    @property
+    def input_size(self) -> tuple[int, int]:
+        """Height and width in pixels of the network's largest input, for images of the configured shape."""
+        return self.inputs.size
+
+    @property
+    def inputs(self) -> InputSize:
+        """The rule that gives the network's input size for an image of any shape, at the largest input scale."""
+        return self.segmenter.inputs(max(self.input_scales))
+
     @property
     def extractor(self) -> FeatureExtractor:
         """Runs the backbone alone, with this finder's precision and batch size."""
@@ -281,13 +298,12 @@ class ObjectFinder(RegionPredictor):
         """Shrinks still images to the size at which `predict` and `postprocess` need them."""
         return Downscaler.of(self.inputs, self.refine, self.tiles)
 
-    def resize(self, image: Downscaled, *, still: bool, shapes: Sequence[float] | None = None) -> Resized:
-        """Resizes an image to the network's input: a frame in its own shape, a still image in one of a few `shapes`."""
+    def resize(self, image: Downscaled, *, still: bool) -> Resized:
+        """Resizes an image to the network's input: a frame in its own shape, a still image in one of a few shapes."""
         if not still:
             return self.inputs.resize(image)
         pixels = as_pixels(image)
-        size = input_size(self.inputs, pixels.shape[0], pixels.shape[1], shapes)
-        return shrink_quickly(pixels, *size).transpose(2, 0, 1)
+        return shrink_quickly(pixels, *input_size(self.inputs, *pixels.shape[:2])).transpose(2, 0, 1)
 
     def find(self, image: UInt8[Tensor, "3 H W"]) -> Bool[Tensor, "H W"]:
         """Returns the object's mask in an upright RGB image: the same mask that `gwm segment` writes for a PNG of it.
@@ -303,7 +319,7 @@ class ObjectFinder(RegionPredictor):
         return torch.from_numpy(prediction.mask)
 
     def find_in_video(
-        self, frames: UInt8[Tensor, "T 3 H W"], anchor_frames: int = 16, *, every_frame: bool = False
+        self, frames: UInt8[Tensor, "T 3 H W"], anchor_frames: int = 16, *, every_frame: bool | None = None
     ) -> Bool[Tensor, "T H W"]:
         """Returns the object's mask in every frame; `anchor_frames` sample frames choose each shot's foreground.
 
@@ -313,23 +329,21 @@ class ObjectFinder(RegionPredictor):
         """
         survive_fork(self.device.type)
         _require_uint8_rgb(frames)
-        images = [encode_downscaled(pixels_of_tensor(frame)) for frame in frames]
+        pictures = [downscaled(pixels_of_tensor(frame)) for frame in frames]
         size_px = frames.shape[2], frames.shape[3]
-        resized = [self.inputs.resize(pixels_of_tensor(frame)) for frame in frames]
-        outputs = []
-        if self.needs_anchors:
-            for shot, decision in self.decide_shots(torch.from_numpy(np.stack(resized)), anchor_frames):
-                outputs += self.predict(images[shot], resized[shot], decision=decision)
-        elif every_frame or not self.refine.allows_keyframes:
-            outputs = self.predict(images, resized, decision=VideoDecision.second_region(self.device))
-        else:
-            motion = FrameMotion.of(resized, range(len(resized)))
-            anywhere = [None] * len(resized)
-            of_keyframes = predict_keyframes(self, motion, images, resized, anywhere)
-            outputs = carried_outputs(motion, of_keyframes, images, self.refine, anywhere)
+        if every_frame is None:
+            every_frame = plan_for(self.device).sees_every_frame
+        has_keyframes = self.refine.allows_keyframes and not (every_frame or self.needs_anchors)
+        outputs = predict_video(
+            self,
+            pictures,
+            sizes_px=[size_px] * len(pictures),
+            decisions=decide_shots(self, pictures, anchor_frames) if self.needs_anchors else (),
+            motion=FrameMotion.of(pictures, range(len(pictures)), self.inputs) if has_keyframes else None,
+        )
         masks = [
-            postprocess(output, size_px, image, self.refine, device=str(self.device)).mask
-            for output, image in zip(outputs, images, strict=True)
+            postprocess(output, size_px, picture, self.refine, device=str(self.device)).mask
+            for output, picture in zip(outputs, pictures, strict=True)
         ]
         return torch.from_numpy(np.stack(masks))
 
@@ -364,7 +378,7 @@ def load_object_finder(name: Path | str, device: torch.device | str = "cpu") -> 
 
 def default_finder(segmenter: Segmenter, precision: InferencePrecision = "auto") -> ObjectFinder:
     """Returns the finder with which `gwm segment write_objects=true` runs a segmenter by default."""
-    batch_size = default_batch_size(next(segmenter.parameters()).device)
+    batch_size = plan_for(next(segmenter.parameters()).device).batch_images
     return ObjectFinder(
         segmenter=segmenter, batch_size=batch_size, precision=precision, tiles=segmenter.default_tiles
     )
@@ -377,35 +391,6 @@ def read_image(path: Path | str, *, tiff_axes: str | None = None) -> UInt8[Tenso
     """
     bgr = decode_file(str(path), Path(path).read_bytes(), tiff_axes=tiff_axes)
     return torch.from_numpy(swapped(bgr)).permute(2, 0, 1)
-
-
-def _flow_of_frames(flow: FrameFlow | None, indices: list[int]) -> FrameFlow | None:
-    """Returns the flow of the frames with these indices, or None without flow."""
-    if flow is None:
-        return None
-    vectors, exists = flow
-    return vectors[indices], exists[indices]
-
-
-def _split_batch(
-    regions: Float[Tensor, "B K h w"],
-    probabilities: Float[Tensor, "B h w"],
-    compared: Float[Tensor, "B C i j"],
-    maps: list[Tensor],
-    features: Features,
-) -> list[NetworkOutput]:
-    """Returns one output for each image of a batch, with only the feature maps that `features` asks for."""
-    kept_maps = maps if features == "all" else []
-    kept_features = maps[-1].float() if features == "deepest" else compared
-    return [
-        NetworkOutput(
-            regions=regions[index],
-            features=None if features == "none" else kept_features[index],
-            probability=probabilities[index],
-            maps=tuple(feature_map[index] for feature_map in kept_maps),
-        )
-        for index in range(len(regions))
-    ]
 
 
 def _require_uint8_rgb(images: UInt8[Tensor, "B 3 H W"]) -> None:

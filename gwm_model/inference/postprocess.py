@@ -1,40 +1,45 @@
 """The CPU half of inference: `postprocess` turns an output of `Predictor.predict` into a `Prediction`.
 
-A detector's objects are decoded, and their union is the mask. A predicted foreground takes these steps:
+A detector's objects are decoded, and their union is the mask. A predicted foreground takes those of these steps that
+the network has left to it (`network.py`); by default only the last, or none:
 
 1. The probability is upsampled to the downscaled image, along its edges (`upsampling.py`).
 2. A graph cut assigns uncertain pixels by colour; specks and faint components are removed (`colour_cut.py`).
 3. By option, SAM 2 redraws it (`sam.py`).
 4. It is enlarged to the original size, and thresholded at one half.
 
-`RefineConfig` has a switch for each step. After the mask refiner (`decoder.py`), only the last one is left.
-The guided filter is the default for step 1, because it gains more than the CRF, in a twentieth of the time.
+`RefineConfig` has a switch for each step. The guided filter is the default for step 1, because it gains more than the
+CRF, in a twentieth of the time.
 """
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
-import cv2
 import numpy as np
 import torch
 from jaxtyping import Bool, Float, Int
 from torch import Tensor
+from torch.nn import functional as F
 
 from gwm_model.config import MIN_CONFIDENCE, RefineConfig
-from gwm_model.detector.interface import DecodingRequest, DetectorOutput, ModelOutput, NetworkOutput
+from gwm_model.detector.interface import (
+    DecodingRequest,
+    DetectorOutput,
+    FinishedOutput,
+    ModelOutput,
+    NetworkOutput,
+    RawObjects,
+)
 from gwm_model.detector.objects import Category, Instance, component_instances
 from gwm_model.images import Downscaled, Image, as_pixels, interpolate_map, resize_map
 from gwm_model.postprocessing.colour_cut import along_colours
 from gwm_model.postprocessing.components import MIN_AREA
+from gwm_model.postprocessing.mask_runs import POSSIBLE, SURE, quality_from
 from gwm_model.postprocessing.region_labels import LabelRuns, enlarged_labels
 from gwm_model.postprocessing.sam import QUICK_SIDE_PX, load_sam
-from gwm_model.postprocessing.upsampling import upsample
+from gwm_model.postprocessing.upsampling import as_batch, upsample
 
-SURE = 0.8
-"""The probability above which `quality_of` counts a pixel as surely part of the object."""
-POSSIBLE = 0.2
-"""The probability above which it counts a pixel as possibly part of the object."""
 NEAR_WINDOW_CELLS = 9
 """A cell is near a region of interest if a square of this width around it touches the region."""
 SMALL_OBJECT_SHARE = 0.12
@@ -134,12 +139,12 @@ def postprocess(
     """Turns a network's output into a mask and objects at the image's size.
 
     Args:
-        output: one result of `Predictor.predict`.
+        output: one result of `Predictor.predict`, or of `predict_masks`.
         size_px: height and width of the mask.
         image: the downscaled image; may be None unless `config.needs_image`.
         config: the steps to run.
         with_regions: also upsample the K regions.
-        device: where SAM 2 computes, with `config.method` sam2.
+        device: where the steps before the last one compute.
         within: where the object may be; None for anywhere.
         min_confidence: objects with a lower confidence are left out.
     """
@@ -147,15 +152,21 @@ def postprocess(
         request = DecodingRequest(size_px=size_px, within=within, min_confidence=min_confidence)
         return _union_of_objects(output, request, with_regions=with_regions)
     pixels = None
-    if image is not None and _reads_image(output, config, with_regions=with_regions):
+    if image is not None and reads_image(output, config, with_regions=with_regions):
         pixels = as_pixels(image)
     request = DecodingRequest(size_px=size_px, image=pixels, within=within, min_confidence=min_confidence)
-    return _foreground_prediction(output, request, config, device, with_regions=with_regions)
+    if isinstance(output, NetworkOutput):
+        return _foreground_prediction(output, request, config, device, with_regions=with_regions)
+    instances = _decode_instances(output.raw_objects, request, config, device)
+    return Prediction(
+        output.runs.mask(), output.runs.quality, object_score=output.object_score, instances=instances
+    )
 
 
-def _reads_image(output: NetworkOutput, config: RefineConfig, *, with_regions: bool) -> bool:
+def reads_image(output: NetworkOutput | FinishedOutput, config: RefineConfig, *, with_regions: bool) -> bool:
     """Returns whether anything is left to fit to the image's edges: the probability, the regions, or objects."""
-    return config.needs_image and (not output.is_refined or with_regions or output.raw_objects is not None)
+    is_coarse = isinstance(output, NetworkOutput) and not output.is_refined
+    return config.needs_image and (is_coarse or with_regions or output.raw_objects is not None)
 
 
 def _foreground_prediction(
@@ -166,10 +177,12 @@ def _foreground_prediction(
     if output.is_refined:
         refined = coarse.numpy()
     else:
-        refined = refined_probability(only_near(coarse, request.within), request.image, config, device)
+        refined = refined_probability(near_region(coarse, request.within), request.image, config, device)
     probability = interpolate_map(refined, request.size_px)
 
-    instances = _decode_instances(output, request, config, device)
+    # With tiles, all objects from MIN_CONFIDENCE on are decoded, so that the mask does not depend on the threshold.
+    lowest = min(request.min_confidence, MIN_CONFIDENCE) if output.tiles > 1 else request.min_confidence
+    instances = _decode_instances(output.raw_objects, replace(request, min_confidence=lowest), config, device)
     if instances and output.tiles > 1:
         _paint_small_objects(probability, instances)
         refined = probability
@@ -178,12 +191,11 @@ def _foreground_prediction(
     if request.within is not None:
         probability = probability * request.within
         refined = refined * resize_map(request.within, refined.shape)
-    regions = _enlarged_regions(output, request, config) if with_regions else None
     return Prediction(
         probability > 0.5,
         quality_of(probability),
         small_probability=refined,
-        regions=regions,
+        regions=_enlarged_regions(output, request, config) if with_regions else None,
         object_score=None if output.object_score is None else float(output.object_score),
         min_area=MIN_AREA / output.tiles**2,
         instances=instances,
@@ -191,19 +203,14 @@ def _foreground_prediction(
 
 
 def _decode_instances(
-    output: NetworkOutput, request: DecodingRequest, config: RefineConfig, device: str
+    raw_objects: RawObjects | None, request: DecodingRequest, config: RefineConfig, device: str
 ) -> list[Instance] | None:
-    """Returns the instance head's objects, or None if it has not run.
-
-    With tiles, they include all from MIN_CONFIDENCE on, so that the mask does not depend on the user's threshold.
-    """
-    if output.raw_objects is None:
+    """Returns the instance head's objects, or None if it has not run."""
+    if raw_objects is None:
         return None
-    if output.tiles > 1:
-        request = replace(request, min_confidence=min(request.min_confidence, MIN_CONFIDENCE))
     if config.method == "sam2":
         request = replace(request, sam=load_sam(device, QUICK_SIDE_PX))
-    return output.raw_objects.decode(request)
+    return raw_objects.decode(request)
 
 
 def _paint_small_objects(probability: Float[np.ndarray, "H W"], instances: Sequence[Instance]) -> None:
@@ -218,7 +225,7 @@ def _enlarged_regions(
     output: NetworkOutput, request: DecodingRequest, config: RefineConfig
 ) -> Float[np.ndarray, "K H W"]:
     """Returns the probabilities of the K regions at the image's size."""
-    upsampled = upsample(output.regions.cpu(), request.image, config).numpy()
+    upsampled = _upsampled_regions(output, request.image, config)
     return np.stack([interpolate_map(region, request.size_px) for region in upsampled])
 
 
@@ -226,7 +233,17 @@ def region_labels(
     output: NetworkOutput, size_px: tuple[int, int], image: Image | None, config: RefineConfig
 ) -> LabelRuns:
     """Returns the likeliest region of each pixel, as in `Prediction.regions`, in a fraction of the time."""
-    return enlarged_labels(upsample(output.regions.cpu(), image, config).numpy(), size_px)
+    return enlarged_labels(_upsampled_regions(output, image, config), size_px)
+
+
+def _upsampled_regions(
+    output: NetworkOutput, image: Image | None, config: RefineConfig
+) -> Float[np.ndarray, "K H W"]:
+    """Upsamples the regions to the downscaled image. They stay on their grid if no step needs the image."""
+    regions = output.regions.cpu()
+    if config.needs_image:
+        regions = upsample(regions[None], as_batch(_required(image)), config)[0]
+    return np.asarray(regions.numpy())
 
 
 def _union_of_objects(output: DetectorOutput, request: DecodingRequest, *, with_regions: bool) -> Prediction:
@@ -240,36 +257,45 @@ def _union_of_objects(output: DetectorOutput, request: DecodingRequest, *, with_
     return Prediction(mask, quality, regions=regions, instances=instances, classes=output.classes)
 
 
-def only_near(coarse: Float[Tensor, "h w"], within: Bool[np.ndarray, "H W"] | None) -> Float[Tensor, "h w"]:
-    """Zeroes the probability far outside the region of interest `within`, so that objects there have no influence."""
+def only_near(coarse: Float[Tensor, "B h w"], within: Float[Tensor, "B H W"]) -> Float[Tensor, "B h w"]:
+    """Zeroes the probability far from where `within` is above 0, so that objects there have no influence."""
+    cells = F.adaptive_max_pool2d(within, (coarse.shape[1], coarse.shape[2]))
+    return coarse * (F.max_pool2d(cells, NEAR_WINDOW_CELLS, stride=1, padding=NEAR_WINDOW_CELLS // 2) > 0)
+
+
+def near_region(coarse: Float[Tensor, "h w"], within: Bool[np.ndarray, "H W"] | None) -> Float[Tensor, "h w"]:
+    """Does what `only_near` does, for one map on the CPU and its image's region of interest, if it has one."""
     if within is None:
         return coarse
-    window = np.ones((NEAR_WINDOW_CELLS, NEAR_WINDOW_CELLS), np.uint8)
-    near = cv2.dilate(resize_map(within, coarse.shape), window) > 0
-    return coarse * torch.from_numpy(near).to(coarse.device)
+    return only_near(coarse[None], torch.from_numpy(resize_map(within, coarse.shape))[None])[0]
 
 
+@torch.inference_mode()
 def refined_probability(
     coarse: Float[Tensor, "h w"], pixels: Image | None, config: RefineConfig, device: str = "cpu"
 ) -> Float[np.ndarray, "H W"]:
     """Fits a coarse probability to the downscaled image: by upsampling, the graph cut, and optionally SAM 2."""
-    sides = [1 - coarse, coarse] if config.method == "crf" else [coarse]
-    refined = np.asarray(upsample(torch.stack(sides), pixels, config)[-1].numpy())
-    if pixels is not None:
-        refined = along_colours(refined, pixels, config)
-        if config.method == "sam2":
-            refined = load_sam(device).redraw(refined, pixels)
+    if not config.needs_image:
+        return np.asarray(coarse.numpy())
+    pixels = _required(pixels)
+    images = as_batch(pixels, device)
+    sides = torch.stack([1 - coarse, coarse] if config.method == "crf" else [coarse]).to(device)
+    upsampled = upsample(sides[None], images, config)[:, -1:]
+    refined = np.asarray(along_colours(upsampled, images, config)[0, 0].cpu().numpy())
+    if config.method == "sam2":
+        return load_sam(device).redraw(refined, pixels)
     return refined
 
 
 def quality_of(probability: Float[np.ndarray, "H W"]) -> float:
-    """Returns a mask's sharpness: the fraction of sure pixels among the possible ones, like SAM's stability score.
-
-    It falls to 0 as the mask goes from covering half of the image's border to covering all of it.
-    """
+    """Returns the quality of a probability map's mask, as `quality_from` defines it."""
+    border = np.concatenate([probability[0], probability[-1], probability[:, 0], probability[:, -1]]) > 0.5
     num_sure = int(np.count_nonzero(probability > SURE))
     num_possible = int(np.count_nonzero(probability > POSSIBLE))
-    sharpness = num_sure / max(1, num_possible)
-    border = np.concatenate([probability[0], probability[-1], probability[:, 0], probability[:, -1]]) > 0.5
-    free_border_share = float(1 - border.mean())
-    return sharpness * min(1.0, 2 * free_border_share)
+    return quality_from(num_sure, num_possible, float(border.mean()))
+
+
+def _required(image: Image | None) -> Image:
+    if image is None:
+        raise ValueError("these postprocessing steps need the downscaled image")
+    return image

@@ -1,11 +1,12 @@
 """The interface through which commands and servers run every kind of model.
 
 Inference has two steps, because they run on different workers where there is a GPU. `Predictor.predict` runs the
-network on a batch, and `postprocess` turns each output into a mask and objects on a CPU.
+network on a batch, and `postprocess` turns each output into a mask and objects on a CPU. Where only the masks are
+wanted, `predict_masks` leaves as little to that second step as the model allows.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, Literal, Self
 
@@ -19,7 +20,7 @@ from gwm_model.cores import on_all_cores
 from gwm_model.detector.interface import ModelOutput, NetworkOutput
 from gwm_model.detector.objects import Category
 from gwm_model.detector.settings import Calibration
-from gwm_model.flow.shots import find_shots
+from gwm_model.device_plan import ON_CPU
 from gwm_model.images import Downscaled, Image, InputSize
 from gwm_model.inference.merge import merge_regions
 from gwm_model.inference.postprocess import Prediction, postprocess
@@ -28,6 +29,8 @@ from gwm_model.stills import Downscaler
 
 Resized = UInt8[np.ndarray, "3 h w"]
 """An image at the network's input size."""
+Watched = Sequence[Bool[np.ndarray, "H W"] | None]
+"""Each image's region of interest, or None for the whole image; empty if no image has one."""
 Features = Literal["none", "compared", "deepest", "all"]
 """The feature maps that an output keeps: none, the one by which patches are compared, the deepest, or all."""
 
@@ -42,7 +45,7 @@ class Predictor(ABC):
     """The network sees an image at its input size times each of these, or times the largest."""
     tiles: int = 1
     """Still images are also seen in so many tiles along each side. `downscaler` then keeps them larger."""
-    batch_size: int = 2
+    batch_size: int = ON_CPU.batch_images
     """Images per forward pass (per core on a CPU); reduced if they do not fit into the device's memory. Another batch
     size changes the rounding, and rarely a pixel on an edge."""
     precision: InferencePrecision = "auto"
@@ -50,7 +53,7 @@ class Predictor(ABC):
     min_confidence: float = MIN_CONFIDENCE
     """Objects with a lower confidence are left out."""
     progress: Callable[[int], None] | None = None
-    """A callback that receives the number of images or crops in each finished batch."""
+    """A callback that receives the number of images or tiles in each finished batch."""
 
     @property
     @abstractmethod
@@ -58,13 +61,23 @@ class Predictor(ABC):
         """The rule that gives the network's input size for an image of any shape, at the largest input scale."""
 
     @abstractmethod
-    def predict(
-        self, images: Sequence[Downscaled], *, within: Sequence[Bool[np.ndarray, "H W"] | None] = ()
-    ) -> Sequence[ModelOutput]:
+    def predict(self, images: Sequence[Downscaled], *, within: Watched = ()) -> Sequence[ModelOutput]:
         """Runs the network on still images from `downscaler`; `within` has each one's region of interest.
 
         The outputs are on the CPU. Raises FloatingPointError if one is not finite.
         """
+
+    def predict_masks(
+        self,
+        images: Sequence[Downscaled],
+        sizes_px: Sequence[tuple[int, int]],  # noqa: ARG002
+        **options: Any,
+    ) -> Sequence[ModelOutput]:
+        """Does what `predict` does with these options, for a caller that needs neither probabilities nor regions.
+
+        A model may then finish the masks on its device, at the images' original sizes.
+        """
+        return self.predict(images, **options)
 
     def segment(self, images: Sequence[Downscaled], sizes_px: Sequence[tuple[int, int]]) -> list[Prediction]:
         """Calls `predict` and `postprocess` on still images, given downscaled and with their original sizes."""
@@ -149,18 +162,16 @@ class VideoPredictor(Predictor):
     def predict(
         self,
         images: Sequence[Downscaled],
-        resized: Sequence[Resized] | None = None,
         *,
         decision: VideoDecision | None = None,
         flow: FrameFlow | None = None,
         features: Features = "none",
-        within: Sequence[Bool[np.ndarray, "H W"] | None] = (),
+        within: Watched = (),
     ) -> list[NetworkOutput]:
         """Runs the network on images of any shapes; the outputs are on the CPU.
 
         Args:
-            images: downscaled frames, or stills from `downscaler`. Beside `resized`, they are read only for crops.
-            resized: the images at their input size, if another process has prepared them.
+            images: downscaled frames, or stills from `downscaler`.
             decision: for frames of one shot, the result of `decide_by_anchors`; None for still images.
             flow: the optical flow of these frames, by which their probabilities are refined.
             features: the feature maps to keep, which stay on the device.
@@ -170,8 +181,8 @@ class VideoPredictor(Predictor):
             FloatingPointError: the network's output is not finite.
         """
 
-    def decide_by_anchors(self, anchors: UInt8[Tensor, "B 3 h w"]) -> VideoDecision:  # noqa: ARG002
-        """Chooses a shot's foreground regions from sample frames at the network's input size; by default region 1."""
+    def decide_by_anchors(self, anchors: Sequence[Image]) -> VideoDecision:  # noqa: ARG002
+        """Chooses a shot's foreground regions from its sample frames, which have one size; by default region 1."""
         return VideoDecision.second_region(self.device)
 
     def cut(
@@ -179,28 +190,6 @@ class VideoPredictor(Predictor):
     ) -> Int64[Tensor, "B K"]:
         """Returns each region's side, 0 or 1, in a cut of the features' affinities."""
         return merge_regions(masks, features, video_ids)
-
-    def decide_shots(
-        self, images: UInt8[Tensor, "T 3 h w"], anchor_frames: int
-    ) -> Iterator[tuple[slice, VideoDecision]]:
-        """Splits a video at its cuts; yields each shot's frame slice and which regions are the object in it."""
-        for shot in find_shots(map(pixels_of_tensor, images), anchor_frames):
-            yield shot.frames, self.decide_by_anchors(images[shot.anchors])
-
-    def segment_frames(self, images: Sequence[Downscaled], size_px: tuple[int, int]) -> list[Prediction]:
-        """Calls `predict` and `postprocess` on video frames; only for models that need no anchor frames."""
-
-        def finish(item: tuple[NetworkOutput, Downscaled]) -> Prediction:
-            output, image = item
-            return postprocess(output, size_px, image, self.refine)
-
-        outputs = self.predict(images, decision=VideoDecision.second_region(self.device))
-        return list(on_all_cores(finish, zip(outputs, images, strict=True)))
-
-
-def default_batch_size(device: torch.device | str) -> int:
-    """Returns 2 for a CPU, where small batches fit a core's cache, and 64 for a GPU, which fewer leave idle."""
-    return 2 if torch.device(device).type == "cpu" else 64
 
 
 def pixels_of_tensor(image: UInt8[Tensor, "3 H W"]) -> Image:

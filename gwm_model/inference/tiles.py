@@ -15,9 +15,9 @@ from gwm_model.detector.interface import NetworkOutput
 from gwm_model.detector.network import CELLS_PER_PATCH
 from gwm_model.detector.tiles import FeatureExtractor, TiledImage
 from gwm_model.images import Downscaled, Image, as_pixels, tile_zoom
-from gwm_model.inference.transfer import to_cpu
 from gwm_model.networks.object_probe import IMAGE_GATE, score_of
 from gwm_model.postprocessing.boxes import Window, pixels_of
+from gwm_model.transfer import download
 
 MIN_SCORED_OBJECTNESS = 0.2
 """Only the cells of tiles with a higher objectness count for an image's `object_score`."""
@@ -35,7 +35,7 @@ def tiled_views(
     """Runs the instance head on the joined features of each image's tiles, which have this height and width."""
     order = sorted(range(len(images)), key=tile_sizes.__getitem__)  # tiles of one shape share batches
     features = extractor.of_tiles(TiledImage.of(images[index], tile_sizes[index], tiles) for index in order)
-    cells = to_cpu([extractor.segmenter.instance_cells([feature_map[None]])[0] for feature_map in features])
+    cells = download([extractor.segmenter.instance_cells([feature_map[None]])[0] for feature_map in features])
     by_index = dict(zip(order, cells, strict=True))
     return [HeadView.of(by_index[index].numpy()) for index in range(len(images))]
 

@@ -1,6 +1,7 @@
 """Crops letterbox bars off the network's inputs, and afterwards pads the predicted maps to cover the whole image."""
 
-from collections.abc import Callable, Sequence
+from collections import defaultdict
+from collections.abc import Sequence
 from dataclasses import replace
 
 import numpy as np
@@ -11,32 +12,15 @@ from torch.nn import functional as F
 
 from gwm_model.bars import WHOLE, Content
 from gwm_model.detector.interface import NetworkOutput
-from gwm_model.images import Downscaled, Image, as_pixels
+from gwm_model.inference.parts import Part, order_of, rows_of
 from gwm_model.inference.video_decision import FrameFlow
-
-
-def images_without_bars(
-    images: Sequence[Downscaled],
-    resized: Sequence[np.ndarray],
-    contents: Sequence[Content],
-    resize: Callable[[Image], np.ndarray],
-) -> tuple[Sequence[Downscaled], Sequence[np.ndarray]]:
-    """Crops images to their contents; returns the crops, and their copies at the network's input size.
-
-    Without `images`, the crops are taken from `resized`.
-    """
-    images = list(images) or [image.transpose(1, 2, 0) for image in resized]
-    resized = list(resized)
-    for index, content in enumerate(contents):
-        if content != WHOLE:
-            cropped = content.crop(as_pixels(images[index]))
-            images[index] = cropped
-            resized[index] = resize(cropped)
-    return images, resized
+from gwm_model.transfer import upload_numbers
 
 
 def flow_without_bars(flow: FrameFlow, contents: Sequence[Content]) -> FrameFlow:
     """Crops each frame's flow to the frame's content, and stretches it back to the grid that all frames share."""
+    if all(content == WHOLE for content in contents):
+        return flow
     vectors, exists = flow
     vectors = vectors.copy()
     for index, content in enumerate(contents):
@@ -60,6 +44,20 @@ def uncropped(output: NetworkOutput, content: Content) -> NetworkOutput:
     )
 
 
+def uncropped_parts(parts: Sequence[Part], contents: Sequence[Content]) -> list[Part]:
+    """Does what `uncropped` does, for a batch's probabilities. Images with the same letterboxing share a part."""
+    padded = []
+    for part in parts:
+        rows = order_of([part])
+        by_content = defaultdict[Content, list[int]](list)
+        for place, row in enumerate(rows):
+            by_content[contents[row]].append(place)
+        for content, places in by_content.items():
+            maps = rows_of(part.maps, np.array(places))
+            padded.append(Part(rows[places], maps if content == WHOLE else _uncropped_maps(maps, content)))
+    return padded
+
+
 def _background_region(output: NetworkOutput) -> int:
     """Returns the region that holds most of what is not the object. With MaskFormer, any region may."""
     background = 1 - F.interpolate(output.probability[None, None], output.regions.shape[1:])[0]
@@ -71,7 +69,7 @@ def _uncropped_maps(maps: Float[Tensor, "C h w"], content: Content) -> Float[Ten
     x = _crop_coordinates(maps.shape[2], content.left, content.right, maps.device)
     y = _crop_coordinates(maps.shape[1], content.top, content.bottom, maps.device)
     grid = torch.stack(torch.meshgrid(x, y, indexing="xy"), 2)
-    is_picture = torch.from_numpy(content.is_picture(*maps.shape[1:])).to(maps.device)
+    is_picture = upload_numbers(content.is_picture(*maps.shape[1:]), maps.device)
     return F.grid_sample((maps * is_picture)[None], grid[None], align_corners=False)[0]
 
 

@@ -5,13 +5,14 @@ from dataclasses import dataclass, field
 
 import numpy as np
 import torch
-from jaxtyping import Bool, Float, Int64, UInt8
+from jaxtyping import Bool, Float, Int64
 from torch import Tensor
 
 from gwm_model.flow.flow_refinement import explain_flow
 from gwm_model.images import digest_of
 from gwm_model.inference.merge import foreground_probability
 from gwm_model.inference.stray_parts import StrayParts, drop_known_stray_parts
+from gwm_model.transfer import upload_numbers
 
 FrameFlow = tuple[Float[np.ndarray, "B G 2 I J"], Bool[np.ndarray, "B G"]]
 """The optical flow of B frames for G frame gaps, and a mask of which of these flows exist."""
@@ -33,12 +34,12 @@ class VideoDecision:
     @staticmethod
     def second_region(device: torch.device) -> "VideoDecision":
         """Returns the fixed choice that region 0 is the background and region 1 the object, with nothing removed."""
-        sides = torch.tensor([0, 1], device=device)
+        sides = torch.arange(2, device=device)
         return VideoDecision(sides, sides[1], None)
 
     def regions_of(
-        self, frames: UInt8[Tensor, "B 3 h w"], forward: Callable[[Tensor], list[Tensor]]
-    ) -> list[Tensor]:
+        self, frames: Float[Tensor, "B 3 h w"], forward: Callable[[Tensor], tuple[Tensor, Tensor]]
+    ) -> tuple[Tensor, Tensor]:
         """Returns the regions and the features of frames. Only those that are not among `anchors` pass `forward`."""
         digests = [digest_of(frame.numpy()) for frame in frames]
         missing = {digest: index for index, digest in enumerate(digests) if digest not in self.anchors}
@@ -49,7 +50,7 @@ class VideoDecision:
                 by_digest[digest] = (new_regions[row], new_features[row])
         results = [by_digest[digest] for digest in digests]
         regions, features = zip(*results, strict=True)
-        return [torch.stack(regions), torch.stack(features)]
+        return torch.stack(regions), torch.stack(features)
 
     def probability(
         self,
@@ -62,7 +63,7 @@ class VideoDecision:
         object_is = self.object_is.expand(len(masks))
         probability = foreground_probability(masks, labels, object_is)
         if flow is not None:
-            flow_on_device = (torch.from_numpy(array).to(probability.device) for array in flow)
+            flow_on_device = (upload_numbers(array, probability.device) for array in flow)
             probability = explain_flow(probability, *flow_on_device)
         if self.stray is not None:
             probability = drop_known_stray_parts(probability, features, self.stray)

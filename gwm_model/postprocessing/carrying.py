@@ -67,12 +67,13 @@ class FrameMotion:
     """Indices in rising order, from the first frame to the last."""
 
     @staticmethod
-    def of(frames: Sequence[UInt8[np.ndarray, "3 H W"]], positions: Sequence[int]) -> "FrameMotion":
-        """Measures the motion of frames at the network's input size, and chooses keyframes that explain all others.
+    def of(frames: Sequence[Image], positions: Sequence[int], inputs: InputSize) -> "FrameMotion":
+        """Measures the motion of frames for a network with these inputs, and chooses keyframes that explain all others.
 
         `positions` count the frames from the video's start. Nothing is carried over a cut or over a missing frame.
         """
-        pictures = [_picture_of(frame) for frame in frames]
+        size_px = _flow_size(*inputs.for_image(*frames[0].shape[:2]))
+        pictures = [resize_image(frame, *size_px) for frame in frames]
         is_cut = find_cuts(pictures)
         estimator = _flow_estimator()
         flows = {}
@@ -198,10 +199,9 @@ class Span:
         return bool((error <= tolerance).all())
 
 
-def _picture_of(frame: UInt8[np.ndarray, "3 H W"]) -> Image:
-    _, height_px, width_px = frame.shape
-    size_px = max((height_px // 2, width_px // 2), SMALLEST_PICTURE.for_image(height_px, width_px))
-    return resize_image(np.asarray(cv2.merge(list(frame)), np.uint8), *size_px)
+def _flow_size(height_px: int, width_px: int) -> tuple[int, int]:
+    """Returns the size of the flow, given that of the network's input."""
+    return max((height_px // 2, width_px // 2), SMALLEST_PICTURE.for_image(height_px, width_px))
 
 
 def _flow_estimator() -> cv2.DISOpticalFlow:

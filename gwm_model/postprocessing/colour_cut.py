@@ -7,13 +7,19 @@ like colour. GrabCut, which lacks the first and smooths more, cuts off legs and 
 The cut helps as much where object and background have similar colours, so it runs regardless of how they differ.
 """
 
-import cv2
-import numpy as np
-from jaxtyping import Bool, Float, Int, UInt8
+import torch
+from jaxtyping import Bool, Float, Int64
+from torch import Tensor
+from torch.nn import functional as F
 
 from gwm_model.config import RefineConfig
-from gwm_model.images import downscaled_size, resize_image
-from gwm_model.postprocessing.graph_cut import Edges, minimum_cut
+from gwm_model.images import downscaled_size
+from gwm_model.postprocessing.graph_cut import minimum_cut
+from gwm_model.postprocessing.pieces import rounded_margin, without_minor_pieces
+
+Images = Float[Tensor, "B 3 H W"]
+"""A batch of RGB images in [0, 1]."""
+Plane = Float[Tensor, "B 1 H W"]
 
 ALL_STEPS = RefineConfig()
 PROBABILITY_MARGIN = 1e-3
@@ -30,30 +36,25 @@ CONTRAST = 1.15
 """How fast that cost falls with their contrast: their squared difference in colour, divided by the image's mean."""
 MAX_CONTRAST = 10
 """Contrasts are bounded, because processors are slow with the tiny costs that higher ones would give."""
-NEIGHBOURS = [(-1, -1), (-1, 0), (-1, 1), (0, -1), (0, 1), (1, -1), (1, 0), (1, 1)]
-"""The steps down and to the right from a pixel to its eight neighbours."""
 BINS = 32
 """The number of a colour histogram's bins for each channel."""
 SPREAD = 0.1
 """The fraction of a bin that spills into each neighbouring bin, so that similar colours count too."""
 RAREST = 1e-6
 """The frequency that is added to every bin, so that an unseen colour has finite log-odds."""
-SURE = 0.8
-"""A mask component's confidence is the fraction of its pixels whose probability exceeds this."""
-FAINT = 0.25
-"""A component is faint, and is removed, if its confidence is less than this times the main component's."""
-SPECK = 0.01
-"""A component below this fraction of the largest is removed. A fraction of the whole mask would remove crowds."""
-PINHOLE = 0.005
-"""A hole below this fraction of the mask's area is filled."""
+MIN_MEAN_SQUARE = 255**-2
+"""The least mean squared difference of an image's neighbouring pixels: one level of grey."""
 
 
-def along_colours(
-    probability: Float[np.ndarray, "H W"],
-    picture: UInt8[np.ndarray, "H W 3"],
-    config: RefineConfig = ALL_STEPS,
-) -> Float[np.ndarray, "H W"]:
-    """Aligns a probability map with colour edges by a graph cut, and drops specks and faint parts, as configured.
+def resized(images: Images, size_px: tuple[int, int]) -> Images:
+    """Resizes images about as sharply as area averaging does."""
+    if images.shape[2:] == size_px:
+        return images
+    return F.interpolate(images, size_px, mode="bicubic", antialias=True).clamp_(0, 1)
+
+
+def along_colours(probability: Plane, images: Images, config: RefineConfig = ALL_STEPS) -> Plane:
+    """Aligns probability maps with colour edges by a graph cut, and drops specks and faint parts, as configured.
 
     Returns the mean of the given probability and the resulting mask: it is above one half exactly in that mask.
     """
@@ -62,128 +63,87 @@ def along_colours(
     ):
         return probability
     # Without a margin, the mean would be one half in a pinhole that was filled.
-    bounded = probability.clip(PROBABILITY_MARGIN, 1 - PROBABILITY_MARGIN)
-    height, width = downscaled_size(picture.shape[0], picture.shape[1], SIDE_PX)
-    small_image = resize_image(picture, height, width)
-    small_probability = cv2.resize(bounded, (width, height), interpolation=cv2.INTER_AREA)
-    has_both_sides = small_probability.min() < 0.5 < small_probability.max()
-    if not has_both_sides:
-        return probability
-    mask = _cut(small_probability, small_image) if config.runs("colour_cut") else small_probability > 0.5
-    mask = mask.astype(np.uint8)
-    if config.runs("remove_specks"):
-        mask = without_specks(mask)
-    if config.runs("remove_faint_components"):
-        mask = without_faint_pieces(mask, small_probability)
-    is_object = cv2.resize(mask.astype(np.float32), probability.shape[::-1]) > 0.5
-    return np.asarray((bounded + is_object) / 2, np.float32)
+    bounded = probability.clamp(PROBABILITY_MARGIN, 1 - PROBABILITY_MARGIN)
+    size_px = downscaled_size(images.shape[2], images.shape[3], SIDE_PX)
+    small = F.interpolate(bounded, size_px, mode="bilinear", antialias=True)
+    mask = _cut(small, resized(images, size_px)) if config.runs("colour_cut") else small > 0.5
+    mask = without_minor_pieces(mask, small, config)
+    is_object = F.interpolate(mask.float(), images.shape[2:], mode="bilinear") > 0.5
+    has_both_sides = (small.amin((2, 3), keepdim=True) < 0.5) & (small.amax((2, 3), keepdim=True) > 0.5)
+    return torch.where(has_both_sides, bounded.add_(is_object).div_(2), probability)
 
 
-def _cut(probability: Float[np.ndarray, "H W"], image: UInt8[np.ndarray, "H W 3"]) -> Bool[np.ndarray, "H W"]:
-    """Returns the object's mask from a graph cut whose nodes are the uncertain pixels."""
-    mask = probability > 0.5
-    is_uncertain = abs(probability - 0.5) < 0.5 - DOUBT
-    node_probability = probability[is_uncertain]
-    edges, neighbour_term = _graph(image, is_uncertain, mask)
-    network_term = NETWORK_WEIGHT * np.log(node_probability / (1 - node_probability))
-    colour_term = _colour_odds(probability, image)[is_uncertain]
-    mask[is_uncertain] = minimum_cut(network_term + colour_term + neighbour_term, edges, node_probability)
-    return mask
+def _cut(probability: Plane, images: Images) -> Bool[Tensor, "B 1 H W"]:
+    """Returns the objects' masks from the cut of one graph, whose nodes are the uncertain pixels of all images."""
+    height, width = probability.shape[2:]
+    values = probability.flatten()
+    mask = values > 0.5
+    pixels = ((values - 0.5).abs() < 0.5 - DOUBT).nonzero()[:, 0]  # here the host waits for a GPU
+    nodes = torch.arange(len(pixels), dtype=torch.int32, device=pixels.device)
+    node_at = nodes.new_full(values.shape, -1).index_copy_(0, pixels, nodes)  # a confident pixel is no node
+
+    around, distances = _neighbours(pixels, height, width)
+    costs = LINK_COST / distances * (-CONTRAST * _contrasts(images, pixels, around)).exp()
+    neighbours = node_at.take(around)
+    # A confident neighbour pulls the node to its own side, and an uncertain one shares an edge with it.
+    is_confident = neighbours < 0
+    neighbour_term = (is_confident * torch.where(mask.take(around), costs, -costs)).sum(0)
+    neighbours = torch.where(is_confident, nodes, neighbours)
+    initial = values.take(pixels)
+    unary = NETWORK_WEIGHT * initial.logit() + colour_odds(images, probability).take(pixels) + neighbour_term
+    sides = minimum_cut(unary, neighbours, costs * (neighbours != nodes), initial)
+    return mask.index_copy_(0, pixels, sides).view_as(probability)
 
 
-def _colour_odds(
-    probability: Float[np.ndarray, "H W"], image: UInt8[np.ndarray, "H W 3"]
-) -> Float[np.ndarray, "H W"]:
+def _neighbours(
+    pixels: Int64[Tensor, " N"], height: int, width: int
+) -> tuple[Int64[Tensor, "8 N"], Float[Tensor, "8 1"]]:
+    """Returns the eight neighbours, within its image, of each of a batch's pixels, and how far away they are."""
+    directions = torch.arange(8, device=pixels.device)[:, None]
+    in_square = directions + (directions >= 4)  # the cells of 3 x 3, without the middle one
+    down = in_square // 3 - 1
+    right = in_square % 3 - 1
+    rows = pixels // width % height
+    columns = pixels % width
+    down_within = (rows + down).clamp(0, height - 1) - rows
+    right_within = (columns + right).clamp(0, width - 1) - columns
+    return pixels + down_within * width + right_within, (down**2 + right**2).sqrt()
+
+
+def _contrasts(
+    images: Images, pixels: Int64[Tensor, " N"], around: Int64[Tensor, "8 N"]
+) -> Float[Tensor, "8 N"]:
+    """Returns the squared colour differences of pixels and their neighbours, divided by their image's mean."""
+    num_pixels = images.shape[2] * images.shape[3]
+    vertical, horizontal = (images.diff(dim=axis).square_().sum((1, 2, 3)) for axis in (2, 3))
+    mean_squares = ((vertical + horizontal) / (2 * num_pixels)).clamp_min(MIN_MEAN_SQUARE)
+    red, green, blue = (
+        (channel.take(around) - channel.take(pixels)).square_() for channel in images.unbind(1)
+    )
+    return ((red + green + blue) / mean_squares.take(pixels // num_pixels)).clamp_max(MAX_CONTRAST)
+
+
+def colour_odds(images: Images, probability: Plane) -> Plane:
     """Returns each pixel's log-odds from colour histograms of object and background, weighted by confidence."""
-    red, green, blue = np.moveaxis(image // (256 // BINS), 2, 0).astype(np.intp)
-    bins = (red * BINS + green) * BINS + blue
-    in_object = _colour_frequencies(bins, probability - 0.5)
-    in_background = _colour_frequencies(bins, 0.5 - probability)
-    return np.asarray(np.log(in_object / in_background).take(bins), np.float32)
+    levels = (images * (255.5 / 256 * BINS)).floor()
+    bins = ((levels[:, 0] * BINS + levels[:, 1]) * BINS + levels[:, 2]).long().flatten(1)
+    margin = rounded_margin(probability).flatten(1)
+    empty = margin.new_zeros(images.shape[0], BINS**3)
+    # Pixels with a positive margin count for the object, and the others for the background.
+    counts = torch.stack([empty.scatter_add(1, bins, weights.relu()) for weights in (margin, -margin)], 1)
+    smoothing = _bin_smoothing(images.device)
+    for _ in range(3):  # each turn smooths the last colour axis, and moves it to the front
+        counts = (counts.reshape(-1, BINS**2, BINS) @ smoothing).mT
+    counts = counts.reshape(-1, 2, BINS**3)
+    log_frequencies = (counts / (counts.sum(2, keepdim=True) + 1) + RAREST).log()
+    bin_odds = log_frequencies[:, 0] - log_frequencies[:, 1]
+    return bin_odds.gather(1, bins).view_as(probability)
 
 
-def _colour_frequencies(
-    bins: Int[np.ndarray, "H W"], weights: Float[np.ndarray, "H W"]
-) -> Float[np.ndarray, "R G B"]:
-    """Returns the smoothed and normalised histogram of the pixels' colour bins. Negative weights count as 0."""
-    counts: np.ndarray = np.bincount(bins.ravel(), weights.ravel().clip(0), BINS**3).reshape(BINS, BINS, BINS)
-    for axis in range(3):
-        below = counts.take(np.arange(BINS) - 1, axis, mode="clip")
-        above = counts.take(np.arange(BINS) + 1, axis, mode="clip")
-        counts = (1 - 2 * SPREAD) * counts + SPREAD * (below + above)
-    return np.asarray(counts / counts.sum() + RAREST)
-
-
-def _graph(
-    image: UInt8[np.ndarray, "H W 3"], is_uncertain: Bool[np.ndarray, "H W"], mask: Bool[np.ndarray, "H W"]
-) -> tuple[Edges, Float[np.ndarray, " N"]]:
-    """Returns the graph's edges between uncertain pixels, and each one's unary term from its confident neighbours."""
-    height, width = mask.shape
-    colours = image.astype(np.float32)
-    mean_square = max(_mean_squared_difference(colours), 1.0)
-    rows, columns = np.nonzero(is_uncertain)
-    nodes = np.arange(len(rows))
-    node_colours = colours[is_uncertain]
-    node_at = np.full(mask.shape, -1)  # a confident pixel is no node
-    node_at[is_uncertain] = nodes
-
-    pairs = []
-    costs = []
-    unary = np.zeros(len(nodes), np.float32)
-    for down, right in NEIGHBOURS:
-        neighbour_pixels = (rows + down).clip(0, height - 1) * width + (columns + right).clip(0, width - 1)
-        neighbour_nodes = node_at.take(neighbour_pixels)
-        difference = node_colours - colours.reshape(-1, 3).take(neighbour_pixels, 0)
-        contrast = np.einsum("ni,ni->n", difference, difference) / mean_square
-        distance = (down**2 + right**2) ** 0.5
-        cost = LINK_COST / distance * np.exp(-CONTRAST * contrast.clip(max=MAX_CONTRAST))
-        # A confident neighbour pulls the node to its own side.
-        pull = np.where(mask.take(neighbour_pixels), cost, -cost)
-        unary += np.where(neighbour_nodes < 0, pull, 0)
-        # An uncertain one shares an edge with it, which only the lower of the two nodes lists.
-        lower_nodes = np.flatnonzero(neighbour_nodes > nodes)
-        pairs.append(np.column_stack([lower_nodes, neighbour_nodes[lower_nodes]]))
-        costs.append(cost[lower_nodes])
-    return Edges(np.concatenate(pairs), np.concatenate(costs)), unary
-
-
-def _mean_squared_difference(colours: Float[np.ndarray, "H W 3"]) -> float:
-    """Returns the mean squared distance between the colours of vertical and horizontal neighbours."""
-    vertical = float(np.square(np.diff(colours, axis=0)).sum())
-    horizontal = float(np.square(np.diff(colours, axis=1)).sum())
-    num_pixels: int = colours.shape[0] * colours.shape[1]
-    return (vertical + horizontal) / (2 * num_pixels)
-
-
-def without_faint_pieces(
-    mask: UInt8[np.ndarray, "H W"], probability: Float[np.ndarray, "H W"]
-) -> Bool[np.ndarray, "H W"]:
-    """Removes components, of any size, in which the network is far less confident than in the main one."""
-    num_labels, labels = cv2.connectedComponents(mask)
-    inside = mask > 0
-    if num_labels <= 2:  # the background has one
-        return inside
-    pixel_components = labels[inside] - 1
-    pixel_probabilities = probability[inside]
-    confidences = np.bincount(pixel_components, pixel_probabilities > SURE) / np.bincount(pixel_components)
-    main_component = np.bincount(pixel_components, pixel_probabilities - 0.5).argmax()
-    is_kept = confidences >= FAINT * confidences[main_component]
-    kept = np.zeros_like(inside)
-    kept[inside] = is_kept[pixel_components]
-    return kept
-
-
-def without_specks(mask: UInt8[np.ndarray, "H W"]) -> UInt8[np.ndarray, "H W"]:
-    """Removes tiny components and fills tiny holes in a mask of 0s and 1s."""
-    mask_area = np.count_nonzero(mask)
-    _, labels, stats, _ = cv2.connectedComponentsWithStats(mask, connectivity=8)
-    areas = stats[:, cv2.CC_STAT_AREA]
-    is_speck = areas < SPECK * areas[1:].max(initial=0)
-    is_speck[0] = False  # the label of the background
-    mask = mask & ~is_speck[labels]
-
-    _, labels, stats, _ = cv2.connectedComponentsWithStats(1 - mask, connectivity=4)
-    is_pinhole = stats[:, cv2.CC_STAT_AREA] < PINHOLE * mask_area
-    is_pinhole[0] = False  # the label of the mask
-    mask |= is_pinhole[labels]
-    return mask
+def _bin_smoothing(device: torch.device) -> Float[Tensor, "BINS BINS"]:
+    """Returns the matrix that spills the fraction SPREAD of a histogram's bin into each of its two neighbours."""
+    bins = torch.arange(BINS, device=device)
+    distance = (bins[:, None] - bins).abs()
+    diagonal = (distance == 0) * (1 - 2 * SPREAD)
+    beside_diagonal = (distance == 1) * SPREAD
+    return diagonal + beside_diagonal

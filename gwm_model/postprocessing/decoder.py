@@ -1,4 +1,4 @@
-"""The mask refiner: postprocessing as a part of the network, in batched tensor operations that export to ONNX.
+"""The mask refiner, which fits the masks of still images to their edges, in operations that export to ONNX.
 
 It sees an image at the network's input size and the object's coarse probability, but no features, so it serves every
 head and probe.
@@ -11,37 +11,28 @@ head and probe.
 `infra/scripts/weights` trains the U-Net and the weights of the cut together, without labels.
 """
 
-from collections.abc import Sequence
 from functools import cache
-from itertools import groupby
 from pathlib import Path
 
-import numpy as np
 import torch
-from jaxtyping import Float, UInt8
+from jaxtyping import Float
 from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.nn import functional as F
 
 from gwm_model.config import RefineConfig
-from gwm_model.cores import on_device
-from gwm_model.images import batches_by_key
-from gwm_model.memory import in_halves
 from gwm_model.networks.small_unet import SmallUNet
 from gwm_model.postprocessing.colour_cut import (
     ALL_STEPS,
-    BINS,
     MAX_CONTRAST,
+    MIN_MEAN_SQUARE,
     PROBABILITY_MARGIN,
-    RAREST,
-    SPREAD,
+    Images,
+    Plane,
+    colour_odds,
 )
-from gwm_model.postprocessing.pieces import rounded_margin, without_minor_pieces
+from gwm_model.postprocessing.pieces import without_minor_pieces
 from gwm_model.postprocessing.upsampling import guided_upsample
-
-Images = Float[Tensor, "B 3 H W"]
-"""A batch of RGB images in [0, 1]."""
-Plane = Float[Tensor, "B 1 H W"]
 
 WEIGHTS_FILE = Path(__file__).with_name("decoder.safetensors")
 WIDTHS = (16, 24, 32, 48)
@@ -74,19 +65,12 @@ class MaskRefiner(nn.Module):
         """Logs of the sizes of each dual and primal step."""
 
     def forward(
-        self,
-        pixels: UInt8[Tensor, "B 3 H W"],
-        coarse: Float[Tensor, "B h w"],
-        config: RefineConfig = ALL_STEPS,
+        self, images: Images, coarse: Float[Tensor, "B h w"], guided: Plane, config: RefineConfig = ALL_STEPS
     ) -> Float[Tensor, "B H W"]:
-        """Returns the refined probability at the images' size; it is above one half exactly in the refined mask."""
-        images = pixels.float().contiguous() / 255
-        return self.refined(images, coarse, enlarged(images, coarse, config), config)
+        """Cuts and cleans the mask of `guided`, which is the coarse probability as `enlarged` returns it.
 
-    def refined(
-        self, images: Images, coarse: Float[Tensor, "B h w"], guided: Plane, config: RefineConfig
-    ) -> Float[Tensor, "B H W"]:
-        """Cuts and cleans the mask of `guided`, the guided filter's result; returns the refined probability."""
+        Returns the refined probability, which is above one half exactly in the refined mask.
+        """
         runs_cut = config.runs("colour_cut")
         # Without the cut, a linear function stands in for the logits: it is 0 at one half too.
         logits = _smoothed(self.logits(images, coarse, guided)) if runs_cut else 8 * guided - 4
@@ -99,15 +83,15 @@ class MaskRefiner(nn.Module):
     def logits(self, images: Images, coarse: Float[Tensor, "B h w"], guided: Plane) -> Plane:
         """Returns the mask's logits after the graph cut; `guided` is the probability upsampled by `enlarged`."""
         logits = (guided / (1 - guided)).log()
-        colour_odds = _colour_odds(images, guided)
+        odds = colour_odds(images, guided)
         corrections = self._corrections(
-            torch.cat([images, logits.clamp(-MAX_INPUT_LOGIT, MAX_INPUT_LOGIT), colour_odds], 1), coarse
+            torch.cat([images, logits.clamp(-MAX_INPUT_LOGIT, MAX_INPUT_LOGIT), odds], 1), coarse
         )
         logits = logits + corrections[:, :1]
         logit_weight, excess_weight, colour_weight, edge_cost, contrast_decay = self.log_weights.exp()
         unary = logit_weight * logits
         unary = unary + excess_weight * (logits - logits.clamp(-DOUBTFUL_LOGIT, DOUBTFUL_LOGIT))
-        unary = unary + colour_weight * (1 + corrections[:, 1:]) * colour_odds
+        unary = unary + colour_weight * (1 + corrections[:, 1:]) * odds
         return self._cut(
             mask=logits.sigmoid(),
             unary=unary,
@@ -121,16 +105,16 @@ class MaskRefiner(nn.Module):
 
         The channels of `maps` are the image's three, the mask's logits and the colours' log-odds.
         """
-        images, logits, colour_odds = torch.split(_at_unet_size(maps, maps), [3, 1, 1], 1)
-        prior = _at_unet_size(coarse[:, None], maps)
+        images, logits, odds = torch.split(at_unet_size(maps, maps), [3, 1, 1], 1)
+        prior = at_unet_size(coarse[:, None], maps)
         # All cues are centred, and of similar ranges. The shipped weights were trained with these factors.
         cues = torch.cat(
             [
                 4 * images - 2,
                 logits / 2,
-                colour_odds / 3,
+                odds / 3,
                 4 * prior - 2,
-                (1.5 * logits + colour_odds / 1.5).tanh(),  # a first guess from network and colours together
+                (1.5 * logits + odds / 1.5).tanh(),  # a first guess from network and colours together
             ],
             1,
         )
@@ -174,67 +158,12 @@ def load_decoder(device: torch.device | str = "cpu", dtype: torch.dtype = torch.
         return decoder.requires_grad_(False).eval().to(device)
 
 
-def decoded(
-    images: Sequence[UInt8[np.ndarray, "3 H W"]],
-    coarse: Sequence[Float[Tensor, "h w"]],
-    config: RefineConfig,
-    batch_size: int,
-    dtype: torch.dtype = torch.float32,
-) -> list[Float[Tensor, "H W"]]:
-    """Runs the mask refiner on images of any shapes; returns probabilities on the device of the coarse ones."""
-    if not coarse:
-        return []
-    device = coarse[0].device
-    refiner = load_decoder(device, dtype)
-
-    @torch.inference_mode()
-    def refine(batch: Tensor) -> dict[int, Tensor]:
-        indices = batch.tolist()
-        pixels = torch.from_numpy(np.stack([images[index] for index in indices])).to(device)
-        probabilities = _refine_batch(refiner, pixels, [coarse[index] for index in indices], config)
-        return dict(zip(indices, probabilities, strict=True))
-
-    def refine_within_memory(batch: Tensor) -> list[dict[int, Tensor]]:
-        return list(in_halves(batch, refine))
-
-    # A batch has images of one shape, in the order of their coarse grids.
-    by_grid = sorted(range(len(images)), key=lambda index: coarse[index].shape)
-    shapes = {index: images[index].shape for index in by_grid}
-    batches = [torch.tensor(indices, device="cpu") for indices in batches_by_key(shapes, batch_size)]
-    refined: dict[int, Tensor] = {}
-    for parts in on_device(device, refine_within_memory, batches):
-        for part in parts:
-            refined |= part
-    return [refined[index] for index in range(len(coarse))]
-
-
-def _refine_batch(
-    refiner: MaskRefiner,
-    pixels: UInt8[Tensor, "B 3 H W"],
-    coarse: Sequence[Float[Tensor, "h w"]],
-    config: RefineConfig,
-) -> Float[Tensor, "B H W"]:
-    """Runs the mask refiner on images of one size, whose coarse probabilities may be on different grids."""
-    images = pixels.float().contiguous() / 255
-    priors = []
-    guided = []
-    start = 0
-    # Only these first steps depend on the coarse grid, which is finer where a crop has refined it.
-    for _, group in groupby(coarse, lambda probability: probability.shape):
-        same_grid = torch.stack(list(group))
-        stop = start + len(same_grid)
-        priors.append(_at_unet_size(same_grid[:, None], images)[:, 0])
-        guided.append(enlarged(images[start:stop], same_grid, config))
-        start = stop
-    return refiner.refined(images, torch.cat(priors), torch.cat(guided), config)
-
-
 def enlarged(images: Images, coarse: Float[Tensor, "B h w"], config: RefineConfig = ALL_STEPS) -> Plane:
     """Upsamples the probability to the images' size with the guided filter, clamped away from 0 and 1."""
     return guided_upsample(coarse[:, None], images, config).clamp(PROBABILITY_MARGIN, 1 - PROBABILITY_MARGIN)
 
 
-def _at_unet_size(maps: Float[Tensor, "B C h w"], images: Tensor) -> Float[Tensor, "B C i j"]:
+def at_unet_size(maps: Float[Tensor, "B C h w"], images: Tensor) -> Float[Tensor, "B C i j"]:
     """Resizes maps to the size at which the U-Net sees these images."""
     half = [torch.sym_max(side // 2, MIN_SIDE_PX) for side in images.shape[2:]]
     return F.interpolate(maps, half, mode="bilinear")
@@ -260,33 +189,7 @@ def _contrasts(images: Images) -> list[Tensor]:
     """Returns the squared colour differences of neighbouring pixels, divided by their mean over the image."""
     vertical, horizontal = [difference.square().sum(1, keepdim=True) for difference in _differences(images)]
     mean = (vertical.mean((2, 3), keepdim=True) + horizontal.mean((2, 3), keepdim=True)) / 2
-    min_mean = 255**-2  # one level of grey, squared
     return [
-        (squares / mean.clamp_min(min_mean)).clamp_max(MAX_CONTRAST) for squares in (vertical, horizontal)
+        (squares / mean.clamp_min(MIN_MEAN_SQUARE)).clamp_max(MAX_CONTRAST)
+        for squares in (vertical, horizontal)
     ]
-
-
-def _colour_odds(images: Images, probability: Plane) -> Plane:
-    """Returns each pixel's log-odds from colour histograms of object and background, weighted by confidence."""
-    levels = (images * (255.5 / 256 * BINS)).floor()
-    bins = ((levels[:, 0] * BINS + levels[:, 1]) * BINS + levels[:, 2]).long().flatten(1)
-    margin = rounded_margin(probability).flatten(1)
-    empty = margin.new_zeros(images.shape[0], BINS**3)
-    # Pixels with a positive margin count for the object, and the others for the background.
-    counts = torch.stack([empty.scatter_add(1, bins, weights.relu()) for weights in (margin, -margin)], 1)
-    smoothing = _bin_smoothing(images.device)
-    for _ in range(3):  # each turn smooths the last colour axis, and moves it to the front
-        counts = (counts.reshape(-1, BINS**2, BINS) @ smoothing).mT
-    counts = counts.reshape(-1, 2, BINS**3)
-    log_frequencies = (counts / (counts.sum(2, keepdim=True) + 1) + RAREST).log()
-    bin_odds = log_frequencies[:, 0] - log_frequencies[:, 1]
-    return bin_odds.gather(1, bins).view_as(probability)
-
-
-def _bin_smoothing(device: torch.device) -> Float[Tensor, "BINS BINS"]:
-    """Returns the matrix that spills the fraction SPREAD of a histogram's bin into each of its two neighbours."""
-    bins = torch.arange(BINS, device=device)
-    distance = (bins[:, None] - bins).abs()
-    diagonal = (distance == 0) * (1 - 2 * SPREAD)
-    beside_diagonal = (distance == 1) * SPREAD
-    return diagonal + beside_diagonal

@@ -1,4 +1,4 @@
-"""Removes specks, pinholes and faint components like `colour_cut.py`, but in a fixed number of tensor operations."""
+"""Removes specks, pinholes and faint components from masks, in a fixed number of tensor operations."""
 
 import torch
 from jaxtyping import Bool, Float, Int64
@@ -6,8 +6,15 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from gwm_model.config import RefineConfig
-from gwm_model.postprocessing.colour_cut import FAINT, PINHOLE, SPECK, SURE
 
+SURE = 0.8
+"""A mask component's confidence is the fraction of its pixels whose probability exceeds this."""
+FAINT = 0.25
+"""A component is faint, and is removed, if its confidence is less than this times the main component's."""
+SPECK = 0.01
+"""A component below this fraction of the largest is removed. A fraction of the whole mask would remove crowds."""
+PINHOLE = 0.005
+"""A hole below this fraction of the mask's area is filled."""
 CELL_PX = 3
 """Components are found among cells of this size, so pixels that lie closer count as connected."""
 ROUNDS = 5

@@ -39,23 +39,20 @@ MIN_PROBABILITY = 1e-5
 """Lower bound on probabilities, so that the CRF's unary energy (their negative logarithm) is finite."""
 
 
-def upsample(
-    masks: Float[Tensor, "K h w"], image: Image | None, config: RefineConfig
-) -> Float[Tensor, "K H W"]:
-    """Upsamples probabilities to the downscaled image's size by `config.method`; the CRF needs them to sum to 1.
+def as_batch(image: Image, device: str = "cpu") -> Float[Tensor, "1 3 H W"]:
+    """Converts an image to a batch of one, with colours in [0, 1]."""
+    return torch.from_numpy(np.stack(cv2.split(image)))[None].to(device) / 255
 
-    They stay on their grid if no step needs the image.
-    """
-    if not config.needs_image:
-        return masks
-    if image is None:
-        raise ValueError("these postprocessing steps need the downscaled image")
+
+def upsample(
+    masks: Float[Tensor, "B K h w"], images: Float[Tensor, "B 3 H W"], config: RefineConfig
+) -> Float[Tensor, "B K H W"]:
+    """Upsamples probabilities to their images' size by `config.method`; the CRF needs them to sum to 1."""
     if config.method == "none":
-        return F.interpolate(masks[None], image.shape[:2], mode="bilinear")[0]
-    guide = torch.from_numpy(np.stack(cv2.split(image)))[None].float().div_(255)
+        return F.interpolate(masks, images.shape[2:], mode="bilinear")
     if config.method == "crf":
-        return crf_upsample(masks[None], guide)[0]
-    return guided_upsample(masks[None], guide, config)[0]
+        return crf_upsample(masks, images)
+    return guided_upsample(masks, images, config)
 
 
 def guided_upsample(

@@ -86,13 +86,17 @@ def side_by_side(
     )
 
 
+def environment_of(checkout: str | None) -> dict[str, str]:
+    """The environment in which Python imports the gwm of another checkout, or for None this one."""
+    return os.environ | ({"PYTHONPATH": f"{checkout}{os.pathsep}{checkout}/pipeline"} if checkout else {})
+
+
 def measured(*words: object, checkout: str | None = None) -> tuple[float, float]:
     """Wall seconds and peak MiB of a command of Python that ends well, by this gwm or that of another checkout."""
-    environment = os.environ | (
-        {"PYTHONPATH": f"{checkout}{os.pathsep}{checkout}/pipeline"} if checkout else {}
-    )
     began, command = time.perf_counter(), [sys.executable, "-P", *map(str, words)]
-    kib = subprocess.check_output([sys.executable, "-S", "-c", PEAK_OF_COMMAND, *command], env=environment)
+    kib = subprocess.check_output(
+        [sys.executable, "-S", "-c", PEAK_OF_COMMAND, *command], env=environment_of(checkout)
+    )
     return time.perf_counter() - began, int(kib) / 1024
 
 

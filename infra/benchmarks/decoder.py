@@ -16,6 +16,7 @@ from unittest import mock
 
 import cv2
 import numpy as np
+import torch
 from common import DATA, report, rounded
 from examples import SETS, folder_of
 from footage import SCORED_FRAMES, frames_of
@@ -24,7 +25,7 @@ from quality import FRAMES, TRUTH, cache_calls, features_of, gwm, with_surround
 from gwm.extras.evaluate.metrics import boundary_f, jaccard
 from gwm_model.config import RefineConfig
 from gwm_model.export import export_onnx
-from gwm_model.images import anchor_positions, encode_downscaled
+from gwm_model.images import anchor_positions
 from gwm_model.inference.object_finder import ObjectFinder, load_object_finder
 from gwm_model.networks.backbone import Backbone
 from gwm_model.networks.segmenter import general_segmenter
@@ -50,12 +51,12 @@ def scores(finder: ObjectFinder, pairs: Iterable[Pair], *, are_frames: bool = Fa
     for image, truth in pairs:
         pixels, size = np.ascontiguousarray(image), image.shape[:2]
         found = (
-            each.segment_frames([encode_downscaled(pixels)], size)
+            each.find_in_video(torch.from_numpy(pixels).permute(2, 0, 1)[None], every_frame=True)[0].numpy()
             if are_frames
-            else each.segment([each.downscaler(pixels)], [size])
+            else each.segment([each.downscaler(pixels)], [size])[0].mask
             for each in finders
         )
-        rows.append([(jaccard(each.mask, truth), boundary_f(each.mask, truth)) for (each,) in found])
+        rows.append([(jaccard(mask, truth), boundary_f(mask, truth)) for mask in found])
     return np.asarray(100 * np.mean(rows, 0))
 
 

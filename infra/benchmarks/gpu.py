@@ -1,170 +1,134 @@
-"""A GPU's speed: a training step, the network of `gwm segment` and one of its workers, and optical flow.
+"""The plain commands on a GPU and a real Ray, beside the script that a user of Ray Data would write.
 
-The networks are the default ones. Their weights and the images are random, because speed does not depend on them, and
-nothing is downloaded. The pipeline needs the packages of `gwm`, but no Ray; the rest needs those of `gwm_model` alone.
-`--try-on-cpu` runs the same with a few small inputs, to see whether it works; its numbers mean nothing.
+    python infra/benchmarks/gpu.py [CASE ...] [--model MODEL]
+
+It first runs the README's `gwm prepare` and `gwm train`, unless `--model` names such a model. Each case then runs until
+its rate is steady. With GWM_EARLIER, that checkout's commands run too. Without a GPU, it gives the CPU time that is
+left when the network is free, and so the cores that a GPU needs; objects are then timed only with `--model`.
 """
 
 import argparse
 import os
+import sys
 import tempfile
-import time
-from collections.abc import Callable
-from functools import partial
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-import torch
-from common import report, side_by_side
+import corpora
+from common import EARLIER, environment_of, measured, report, rounded
+from corpora import Corpus
+from steady_rate import Steady, steady_rate
 
-from gwm_model import save_segmenter
-from gwm_model.config import BackboneConfig, ObjectiveConfig, OptimizerConfig, SegmenterConfig
-from gwm_model.learning.cuda_graphs import GraphedBackpropagation
-from gwm_model.learning.pseudo_labels import NO_LABEL, SURE
-from gwm_model.learning.training import (
-    Backpropagation,
-    SegmenterLoss,
-    TrainBatch,
-    backpropagate,
-    make_optimizer,
-    train_step,
-)
-from gwm_model.networks.precision import autocast
-from gwm_model.networks.segmenter import Segmenter
+from gwm.common.torch_setup import usable_gpus
 
-FRAMES, BATCH, ROUNDS, CHUNKS = 24, 64, 20, 48
-"""Frames of the clip for flow, images of a batch and of a chunk, repetitions, chunks that pass the pipeline."""
-GAPS = (1, -1, 2, -2)
+PEER = Path(__file__).with_name("ray_data_way_on_gpu.py")
+HOST_IMAGES = 32
+"""The images of the chunk that is timed without a GPU."""
 
 
-def default_segmenter() -> Segmenter:
-    """The default backbone and head with random weights, for which `architecture=auto` would take MaskFormer."""
-    return Segmenter(SegmenterConfig(architecture="residual", backbone=BackboneConfig(weights="none")))
+class Case(NamedTuple):
+    corpus: Corpus
+    is_trained: bool = False
+    """Whether the trained model segments it, and not the built-in one."""
+    has_objects: bool = False
 
 
-def training_steps(device: str, tell: Callable[..., None], rounds: int) -> None:
-    """A step of 8 frames whose features are known; half of them have the pseudo-labels of a fixed camera."""
-    module = SegmenterLoss(default_segmenter(), ObjectiveConfig())
-    module.to(device).train()
-    optimizer = make_optimizer(module, OptimizerConfig())
-    images = torch.rand(8, 3, *module.segmenter.input_size(), device=device)
-    with torch.no_grad():
-        features = module.segmenter.features(images)
-        size = module.segmenter.logits(features, images).shape[2:]
-    coarse = 5 * torch.randn(16, 2, 6, 10, device=device)
-    flow = torch.nn.functional.interpolate(coarse, size, mode="bicubic").view(8, 2, 2, *size)
-    labels = SURE * (flow[:, 0, 0] > 5).float()
-    labels[::2] = NO_LABEL
-    batch = TrainBatch(images, features, flow, pseudo_labels=labels)
+CASES = {
+    "photographs": Case(corpora.PHOTOGRAPHS),
+    "full_hd": Case(corpora.FULL_HD),
+    "phone": Case(corpora.PHONE),
+    "tars": Case(corpora.TARS),
+    "objects": Case(corpora.PHOTOGRAPHS, is_trained=True, has_objects=True),
+    "frames": Case(corpora.FRAMES, is_trained=True),
+    "full_hd_frames": Case(corpora.FULL_HD_FRAMES, is_trained=True),
+}
 
-    def step(backward: Backpropagation) -> None:
-        train_step(module, optimizer, batch, learning_rate=1e-4, max_gradient_norm=1.0, backward=backward)
 
-    compared = side_by_side(
-        partial(step, backpropagate), partial(step, GraphedBackpropagation()), rounds=rounds, warmup=3
+def trained_model(work: Path) -> str:
+    """Runs and times the README's first two commands."""
+    flow, model = work / "flow", work / "model"
+    for words in (("prepare", corpora.VIDEOS, flow, "max_frames=160"), ("train", flow, model)):
+        report("gpu", f"gwm {words[0]}, 160 frames", "seconds", measured("-m", "gwm", *words)[0])
+    return str(model)
+
+
+def inputs_of(corpus: Corpus, count: int, work: Path) -> Path:
+    folder = work / corpus.write.__name__
+    if not folder.exists():
+        corpus.write(folder, count)
+    return folder
+
+
+def gwm_rate(
+    case: Case, model: str, work: Path, checkout: str | None = None, options: Sequence[str] = ()
+) -> Steady:
+    """Measures `gwm segment` as it runs into a bucket, where it writes no file for each image."""
+    inputs, output = inputs_of(case.corpus, case.corpus.num_images, work), Path(tempfile.mkdtemp(dir=work))
+    words = [f"model={model}", "write_files=false", *options]
+    if case.has_objects:
+        words += ["write_objects=true", "tiles=1"]
+    command = [sys.executable, "-P", "-m", "gwm", "segment", str(inputs), str(output), *words]
+    return steady_rate(command, output / "shards", environment_of(checkout))
+
+
+def peer_rate(case: Case, model: str, work: Path) -> Steady:
+    inputs, output = inputs_of(case.corpus, case.corpus.num_images, work), Path(tempfile.mkdtemp(dir=work))
+    command = [sys.executable, str(PEER), model, str(inputs), str(output), *map(str, case.corpus.size_px)]
+    return steady_rate(command, output, os.environ)
+
+
+def tell(name: str, who: str, steady: Steady) -> None:
+    use: dict[str, Any] = rounded(
+        gpu_percent=steady.gpu_percent, busy_cores=steady.busy_cores, first_result_s=steady.first_result_s
     )
-    case = "a training step of 8 frames"
-    graphed = "ms, as in gwm train: a CUDA graph, unless it said otherwise"
-    tell(case, graphed, 1000 * compared.ours_s, at_most=7)
-    tell(case, "ms, launched kernel by kernel", 1000 * compared.reference_s)
+    report("gpu", name, f"images a second, {who}", round(steady.rows_per_s), **use)
 
 
-def network(device: str, tell: Callable[..., None], rounds: int, batch: int) -> None:
-    """The segmenter alone, on images that are on the device."""
-    segmenter = default_segmenter().to(device).eval()
-    images = torch.randint(0, 256, (batch, 3, *segmenter.input_size()), dtype=torch.uint8, device=device)
-
-    @torch.inference_mode()
-    def segment(precision: Any) -> None:
-        with autocast(images.device, precision):
-            logits, _ = segmenter.segment(images)
-        float(logits.sum())  # waits for the GPU
-
-    compared = side_by_side(partial(segment, "float32"), partial(segment, "bfloat16"), rounds=rounds)
-    case = f"the network of gwm segment, {batch} images at once"
-    tell(case, "images a second, bfloat16", batch / compared.ours_s, at_least=3000)
-    tell(case, "images a second, float32", batch / compared.reference_s)
+def on_gpu(name: str, case: Case, model: str, work: Path) -> None:
+    ours = gwm_rate(case, model, work)
+    tell(name, "gwm", ours)
+    peer = peer_rate(case, model, work)
+    tell(name, "the plain script", peer)
+    report("gpu", name, "times the plain script", ours.rows_per_s / peer.rows_per_s, at_least=2)
+    if EARLIER:
+        tell(name, "the earlier gwm", gwm_rate(case, model, work, EARLIER))
 
 
-def optical_flow(device: str, tell: Callable[..., None], rounds: int, num_frames: int) -> None:
-    """Both RAFT networks on a clip, with 12 iterations, in the precision that suits the device."""
-    from torchvision.models import get_model
+def without_gpu(name: str, case: Case, model: str, work: Path) -> None:
+    from host_time import host_ms  # it imports torch
 
-    from gwm_model.flow.estimator import FlowEstimator
-    from gwm_model.flow.raft import Raft
-
-    frames = torch.randint(0, 256, (num_frames, 3, 240, 432), dtype=torch.uint8)
-
-    def estimator(name: str) -> Callable[[], object]:
-        raft = Raft(get_model(name, weights=None), iterations=12, device=device, pairs_per_batch=BATCH)
-        return partial(FlowEstimator(raft), frames, GAPS)  # its results come to the CPU
-
-    compared = side_by_side(estimator("raft_small"), estimator("raft_large"), rounds=rounds)
-    pairs = sum(max(0, num_frames - abs(gap)) for gap in GAPS)
-    for name, seconds in (("raft_small", compared.reference_s), ("raft_large", compared.ours_s)):
-        tell(f"flow by {name}, 240 x 432", "pairs of frames a second", pairs / seconds, at_least=1000)
-
-
-def pipeline(device: str, tell: Callable[..., None], num_chunks: int, batch: int) -> None:
-    """One GPU worker of `gwm segment`; processes of joblib's read in the place of Ray's workers."""
-    from joblib import Parallel, delayed
-
-    from gwm.commands.segment_plan import plan_segment
-    from gwm.config import SegmentConfig
-    from gwm.extras.demo.scenes import render_scene
-    from gwm.formats.input_index import Manifest
-    from gwm.masks.job import stages_of
-    from gwm.media.pictures import encode_jpeg
-    from gwm.resume.to_do import JobInputs
-
-    cores = os.cpu_count() or 1
-    num_threads = 1  # as gwm gives a worker with a GPU
-    num_readers = max(1, cores - num_threads)
-    with tempfile.TemporaryDirectory() as temporary:
-        folder, model, output = (Path(temporary) / name for name in ("images", "model", "masks"))
-        folder.mkdir()
-        pictures = [
-            encode_jpeg(frame) for frame in render_scene(0, num_frames=4, height_px=480, width_px=854).frames
-        ]
-        for number in range(num_chunks * batch):
-            (folder / f"{number:05d}-image.jpg").write_bytes(pictures[number % len(pictures)])
-        save_segmenter(default_segmenter(), model)
-        config = SegmentConfig(images=str(folder), model=str(model), output=str(output), chunk_images=batch)
-        inputs = JobInputs(config)
-        job = plan_segment(config, inputs).job.begin(inputs.root)
-        plan, load, segment, *_ = stages_of(job)
-        segment.load(device, num_threads)
-        chunks = [
-            chunk for some in inputs.to_do(job.output, Manifest([])) for run in plan(some) for chunk in run
-        ]
-        loaded = delayed(lambda chunk: next(iter(load(chunk))))
-        with Parallel(num_readers, return_as="generator") as readers:
-            for chunk in readers(map(loaded, chunks[:num_readers])):  # every process has started
-                list(segment(chunk))
-            began, images = time.perf_counter(), 0
-            for chunk in readers(map(loaded, chunks)):
-                images += sum(len(made.chunk.names) for made in segment(chunk))
-            seconds = time.perf_counter() - began
-    assert images == num_chunks * batch
-    case = f"gwm segment, {images} JPEG files of 480 x 854, {cores} cores"
-    tell(case, "images a second that one GPU worker passes", images / seconds, at_least=200)
+    inputs = inputs_of(case.corpus, HOST_IMAGES, work)
+    by_stage = host_ms(
+        inputs,
+        work / f"masks-{name}",
+        model=model,
+        write_objects=case.has_objects,
+        tiles=1,
+        chunk_images=HOST_IMAGES,
+    )
+    details: dict[str, Any] = rounded(**by_stage)
+    report("gpu", name, "CPU ms an image beside a free network", sum(by_stage.values()), **details)
 
 
 def main() -> None:
-    """Prints a row for each speed."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--try-on-cpu", action="store_true")
-    is_trial = parser.parse_args().try_on_cpu
-    if not is_trial and not torch.cuda.is_available():
-        raise SystemExit("torch finds no GPU here, and this measures one.")
-    torch.manual_seed(0)
-    device = "cpu" if is_trial else "cuda"
-    machine = f"{'a trial on a CPU' if is_trial else torch.cuda.get_device_name()}, torch {torch.__version__}"
-    tell = partial(report, "gpu", machine=machine)
-    training_steps(device, tell, rounds=1 if is_trial else ROUNDS)
-    network(device, tell, rounds=1 if is_trial else ROUNDS, batch=2 if is_trial else BATCH)
-    optical_flow(device, tell, rounds=1 if is_trial else 5, num_frames=2 if is_trial else FRAMES)
-    pipeline(device, tell, num_chunks=2 if is_trial else CHUNKS, batch=2 if is_trial else BATCH)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("cases", nargs="*", metavar="CASE", help=f"by default all: {', '.join(CASES)}")
+    parser.add_argument("--model", help="a model of gwm train")
+    given = parser.parse_args()
+    if unknown := [name for name in given.cases if name not in CASES]:
+        parser.error(f"there is no case {unknown[0]}")
+    cases = {name: CASES[name] for name in given.cases or CASES}
+    with tempfile.TemporaryDirectory() as folder:
+        work, model = Path(folder), given.model
+        if usable_gpus() and not model and any(case.is_trained for case in cases.values()):
+            model = trained_model(work)
+        measure = on_gpu if usable_gpus() else without_gpu
+        for name, case in cases.items():
+            if model or not case.has_objects:
+                measure(name, case, model if model and case.is_trained else "builtin", work)
 
 
 if __name__ == "__main__":

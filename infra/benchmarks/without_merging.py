@@ -9,7 +9,7 @@ from unittest import mock
 from torch import Tensor
 
 from gwm.cli.main import main as run_gwm
-from gwm_model.inference import region_predictor
+from gwm_model.inference import region_merger
 
 
 def all_but_background(masks: Tensor, _features: Tensor) -> Tensor:
@@ -18,7 +18,7 @@ def all_but_background(masks: Tensor, _features: Tensor) -> Tensor:
 
 def main() -> int:
     mock.patch.dict(sys.modules, ray=None).start()  # Ray's workers would still merge
-    with mock.patch.object(region_predictor, "merge_by_motion", all_but_background):
+    with mock.patch.object(region_merger, "merge_by_motion", all_but_background):
         return run_gwm(sys.argv[1:])
 
 

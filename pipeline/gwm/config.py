@@ -568,18 +568,19 @@ class SegmentConfig:
     input_scales: tuple[float, ...] = (1.0,)
     """The network sees an image at its own input size times each of these; the logits are averaged."""
     batch_size: int | None = None
-    """Images in one forward pass; by default 2 on CPUs and 64 on a GPU."""
+    """Images in one forward pass; by default 2 on CPUs and 128 on a GPU."""
     precision: InferencePrecision = "auto"
-    """The network's precision. auto is the fastest on the device: bfloat16, int8 or float32."""
+    """The network's precision. auto is the fastest on the device: bfloat16, float16, int8 or float32."""
     chunk_images: int = 64
     """Images in one chunk, the unit of work. For a new output of 20,000 images or more, this default becomes 256;
     with `tiles`, it is 128 on GPUs and falls on CPUs. A rerun may change it, except for videos that were started."""
     anchor_frames: int = 16
     """For MaskFormer and the U-Net: frames that decide which regions are the object, for every 512 frames of a video;
     at least 4 for a shot."""
-    every_frame: bool = False
-    """The network sees every frame of a video, which is slower but keeps thin, fast parts better. By default, it
-    sees keyframes, whose masks optical flow carries to the others, unless the model or an option needs every frame."""
+    every_frame: bool | None = None
+    """Whether the network sees every frame of a video, which keeps thin, fast parts better, or only keyframes, whose
+    masks optical flow carries to the others. A new output gets every frame on GPUs, and keyframes on CPUs unless the
+    model or an option needs every frame. It keeps that choice on any device."""
     fast_path: bool | None = None
     """Segment each static camera with a small network, trained on its footage or distilled from the given model. This
     is the default for new outputs, unless an option needs the full model, or an instance head finds the objects."""
@@ -733,9 +734,9 @@ class EvaluateConfig:
     """With model: also look at N x N overlapping tiles of each image, as in gwm segment. By default, it takes as many
     as the model was trained with."""
     batch_size: int | None = None
-    """Images in one forward pass; by default 2 on CPUs and 64 on a GPU."""
+    """Images in one forward pass; by default 2 on CPUs and 128 on a GPU."""
     precision: InferencePrecision = "auto"
-    """The network's precision. auto is the fastest on the device: bfloat16, int8 or float32."""
+    """The network's precision. auto is the fastest on the device: bfloat16, float16, int8 or float32."""
     anchor_frames: int = 16
     report: ReportConfig = ReportConfig()
     decode: DecodeLimits = DecodeLimits()
@@ -832,7 +833,7 @@ class ServeConfig:
     """Also look at N x N overlapping tiles of each image, as in gwm segment. By default, it takes as many as the
     model was trained with."""
     precision: InferencePrecision = "auto"
-    """The network's precision. auto is the fastest on the device: bfloat16, int8 or float32."""
+    """The network's precision. auto is the fastest on the device: bfloat16, float16, int8 or float32."""
     decode: DecodeLimits = DecodeLimits()
     max_bytes: int = 2**26
     """The largest upload, in bytes."""

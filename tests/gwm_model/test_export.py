@@ -12,7 +12,7 @@ from gwm_model.config import BackboneConfig, MergeConfig, RefineConfig, Segmente
 from gwm_model.export import export_onnx, export_program
 from gwm_model.inference.merge import drop_full_masks
 from gwm_model.networks.segmenter import build_segmenter, general_segmenter
-from gwm_model.postprocessing.decoder import load_decoder
+from gwm_model.postprocessing.decoder import enlarged, load_decoder
 
 UNET = SegmenterConfig(architecture="unet", num_masks=3, height_px=32, width_px=48, hidden_channels=8)
 MASKFORMER = SegmenterConfig(
@@ -71,7 +71,8 @@ def test_an_exported_network_finds_what_the_object_finder_finds(
         regions, features = finder.regions(images)
         masks, probability = run(images)
         torch.testing.assert_close(masks, regions, atol=1e-4, rtol=0)
-        wanted = load_decoder()(images, drop_full_masks(finder.object_probability(regions, features)))
+        coarse = drop_full_masks(finder.region_merger.object_probability(regions, features))
+        wanted = load_decoder()(images / 255, coarse, enlarged(images / 255, coarse))
         if format_ == "program":
             torch.testing.assert_close(probability, wanted, atol=1e-4, rtol=0)
         # ONNX Runtime rounds otherwise, and the decoder's histograms and thresholds amplify that.

@@ -39,10 +39,10 @@ def test_images_of_many_shapes_and_all_their_crops_share_passes(monkeypatch: pyt
 
     def finds_what_is_bright(images: torch.Tensor, *_: object, **__: object) -> tuple[torch.Tensor, list]:
         passes.append(len(images))
-        bright = images[:, :1, ::8, ::8].float() - 128
+        bright = 255 * images[:, :1, ::8, ::8] - 128
         return torch.cat([-bright, bright], 1), [bright]
 
-    monkeypatch.setattr(segmenter, "forward_scales", finds_what_is_bright)
+    monkeypatch.setattr(segmenter, "forward_resized", finds_what_is_bright)
     monkeypatch.setattr(segmenter, "finds_objects", lambda still: True)
     images = [np.zeros((height, 400, 3), np.uint8) for height in range(250, 340, 6)]
     for number, image in enumerate(images):
@@ -50,7 +50,7 @@ def test_images_of_many_shapes_and_all_their_crops_share_passes(monkeypatch: pyt
     refine = RefineConfig(method="none", crop_refinement=True, remove_bars=False)
     finder = ObjectFinder(segmenter=segmenter, refine=refine, batch_size=64, precision="float32")
     found = finder.segment([*map(finder.downscaler, images)], [image.shape[:2] for image in images])
-    assert passes == [6, 9, 15]  # 3:2, 4:3, and the crops
+    assert passes == [6, 6, 9, 9]  # 3:2 and 4:3, each with its crops
     assert all(
         (each.mask == (image[..., 0] > 0)).mean() > 0.97 for each, image in zip(found, images, strict=True)
     )

@@ -101,7 +101,7 @@ class Calls(TorchFunctionMode):
         self.operations = operations
 
     def __torch_function__(self, func: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        kwargs = kwargs or {}
+        kwargs = {key: value for key, value in (kwargs or {}).items() if key != "pin_memory"}
         name, first = getattr(func, "__name__", ""), next(iter(args), None)
         if func == Tensor.device.__get__:
             return device_of(args[0])
@@ -177,6 +177,9 @@ def pretended_gpu() -> Iterator[Counter[str]]:
     ) -> Future[Any]:
         return submit(pool, _in_this_thread(waits)(task), *args, **kwargs)
 
+    def wait(_device: object = None) -> None:
+        waits[line_of_ours()] += 1
+
     autocast = torch.autocast.__init__
 
     def autocast_on_cpu(context: torch.autocast, device_type: str, *args: Any, **kwargs: Any) -> None:
@@ -194,9 +197,10 @@ def pretended_gpu() -> Iterator[Counter[str]]:
         )
         stack.enter_context(mock.patch.object(torch.autocast, "__init__", autocast_on_cpu))
         answers = {"is_available": True, "device_count": 1, "is_bf16_supported": True}
-        answers |= {"synchronize": None, "empty_cache": None, "is_current_stream_capturing": False}
+        answers |= {"empty_cache": None, "is_current_stream_capturing": False}
         for name, answer in answers.items():
             stack.enter_context(mock.patch.object(torch.cuda, name, return_value=answer))
+        stack.enter_context(mock.patch.object(torch.cuda, "synchronize", wait))
         stack.enter_context(mock.patch.object(torch.accelerator, "current_accelerator", return_value=None))
         stack.enter_context(
             mock.patch.object(torch.cuda, "CUDAGraph", side_effect=RuntimeError("it has no kernels"))

@@ -11,7 +11,7 @@ from torch.nn import functional as F
 
 from gwm_model.config import RefineConfig
 from gwm_model.detector.interface import NetworkOutput
-from gwm_model.images import as_pixels, encode_downscaled
+from gwm_model.images import downscaled
 from gwm_model.inference.object_finder import default_finder, read_image
 from gwm_model.inference.postprocess import postprocess
 from gwm_model.networks.segmenter import general_segmenter
@@ -49,7 +49,7 @@ def photographs(files: Sequence[Path]) -> Iterator[Photograph]:
     larger = replace(finder, input_scales=(LARGER,), refine=RefineConfig(crop_refinement=False))
     for first in range(0, len(files), 16):
         pixels = (read_image(file).permute(1, 2, 0).numpy() for file in files[first : first + 16])
-        images = [as_pixels(encode_downscaled(each)) for each in pixels]
+        images = [downscaled(each) for each in pixels]
         mirrored = larger.predict([each[:, ::-1].copy() for each in images])
         for image, own, other in zip(images, finder.predict(images), mirrored, strict=True):
             yield taught(image, own.regions[1], own.probability, other.probability.flip(1))

@@ -86,7 +86,7 @@ class Example:
 def see(finder: ObjectFinder, image: Image) -> Seen:
     """Runs the backbone on an image."""
     resized = finder.resize(image, still=True)
-    (output,) = finder.predict([image], [resized], features="all")
+    (output,) = finder.predict([image], features="all")
     features = joined([each[None] for each in output.maps])[0].half()
     return Seen(np.ascontiguousarray(resized.transpose(1, 2, 0)), features)
 

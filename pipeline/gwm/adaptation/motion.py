@@ -40,7 +40,7 @@ from gwm.training.job import begin_training, train_segmenter
 from gwm.training.sample_cache import SampleCache, nameless_file
 from gwm.training.validation import Validation, regions_of
 from gwm_model.config import ObjectiveConfig, OptimizerConfig, SegmenterConfig
-from gwm_model.inference.region_predictor import as_two_regions
+from gwm_model.inference.region_merger import as_two_regions
 from gwm_model.learning.objective import training_loss
 from gwm_model.networks.general import general_probe
 from gwm_model.networks.heads import LinearProbe

@@ -20,9 +20,10 @@ from gwm.media.frames import FrameList
 from gwm_model.bars import find_content
 from gwm_model.config import MergeConfig, RefineConfig
 from gwm_model.detector.interface import NetworkOutput
+from gwm_model.device_plan import plan_for
 from gwm_model.images import Image, as_pixels, digest_of, resize_image
 from gwm_model.inference.object_finder import ObjectFinder
-from gwm_model.inference.predictor import Resized, default_batch_size
+from gwm_model.inference.predictor import Resized
 from gwm_model.networks.heads import joined
 from gwm_model.stills import Downscaler
 
@@ -74,7 +75,7 @@ class SeePhotographs(Stage[Photographs, SeenPhotographs]):
             segmenter=self._model.segmenter(device),
             merge=MergeConfig(drop_full_masks=False),
             refine=RefineConfig(method="none", remove_bars=False),
-            batch_size=default_batch_size(device),
+            batch_size=plan_for(device).batch_images,
             precision=self._config.precision,
         )
 
@@ -89,7 +90,7 @@ class SeePhotographs(Stage[Photographs, SeenPhotographs]):
             find_content(resize(each).transpose(1, 2, 0)).crop(as_pixels(each)) for each in loaded.pictures
         ]
         resized = [*map(resize, images)]
-        outputs = self._finder.predict(images, resized, features="all")
+        outputs = self._finder.predict(images, features="all")
         described = map(self._described, outputs, images, resized, loaded.readable(unit.urls))
         yield SeenPhotographs(photographs=unit, readable=[*described])
 

@@ -115,7 +115,7 @@ def result_values(config: object) -> dict[str, Scalar]:
     """Returns the flattened options that determine a result."""
     values = flatten(config)
     kept = values.items() - {**NEUTRAL, **({} if "videos" in values else NEUTRAL_BESIDE_FLOW)}.items()
-    kept.discard(("tiles", None))
+    kept -= {("tiles", None), ("every_frame", None)}
     if values.get("decode.roi") or values.get("decode.ignore"):
         kept.add(("regions", True))  # their content is compared input by input
     return {

@@ -71,28 +71,24 @@ def flush_denormals() -> None:
 
 @contextmanager
 def keeping_torch_settings() -> Iterator[None]:
-    """Restores the caller's torch settings on exit: thread count, random state, denormal flushing and CUDA's flags."""
+    """Restores the caller's torch settings on exit: thread counts, random state, denormal flushing and CUDA's flags."""
+    import cv2
     import torch
 
     from gwm_model.cores import flushes_denormals
+    from gwm_model.networks.cuda_settings import keeping_cuda_settings
 
     num_threads = torch.get_num_threads()
+    opencv_threads = cv2.getNumThreads()
     flushes = flushes_denormals()
-    uses_tf32 = torch.backends.cudnn.conv.fp32_precision == "tf32"  # type: ignore[attr-defined]
-    multiplies_in_tf32 = torch.backends.cuda.matmul.fp32_precision == "tf32"
-    uses_cudnn_attention = torch.backends.cuda.cudnn_sdp_enabled()  # type: ignore[no-untyped-call]
     gpus = range(torch.cuda.device_count() if torch.cuda.is_initialized() else 0)  # type: ignore[no-untyped-call]
     try:
-        with torch.random.fork_rng(gpus):
+        with torch.random.fork_rng(gpus), keeping_cuda_settings():
             yield
     finally:
         torch.set_num_threads(num_threads)
         torch.set_flush_denormal(flushes)
-        if uses_tf32:
-            torch.backends.cudnn.allow_tf32 = True
-        if multiplies_in_tf32:
-            torch.backends.cuda.matmul.allow_tf32 = True
-        torch.backends.cuda.enable_cudnn_sdp(uses_cudnn_attention)
+        cv2.setNumThreads(opencv_threads)
 
 
 @contextmanager
@@ -142,6 +138,16 @@ def has_driver() -> bool:
     return Path("/dev/kfd").exists()
 
 
+def advice_without_gpu() -> str:
+    """Returns what to do on a machine that has a GPU driver, but on which torch finds no GPU."""
+    import torch
+
+    if torch.version.cuda is None:
+        return "install a torch with CUDA"
+    major = torch.version.cuda.partition(".")[0]
+    return f"check that nvidia-smi lists a GPU, and that the NVIDIA driver is new enough for CUDA {major}"
+
+
 def _has_kernels(capability: tuple[int, int]) -> bool:
     """Whether torch supports a compute capability, with kernels for its generation or PTX that the driver compiles."""
     import torch
@@ -157,26 +163,26 @@ def _has_kernels(capability: tuple[int, int]) -> bool:
 
 
 def set_up_torch(num_threads: int, device: str = "cpu") -> None:
-    """Sets torch's thread count, and makes malloc keep freed memory. Call it before torch is used.
+    """Sets the thread count of torch and OpenCV, and makes malloc keep freed memory. Call it before torch is used.
 
     Raises RuntimeError, as CUDA does, if the device is a GPU but torch finds none: the driver may have lost this GPU,
     while other workers still have theirs.
     """
+    import cv2
     import torch
 
     from gwm_model.cores import survive_fork
+    from gwm_model.networks.cuda_settings import apply_cuda_settings
 
     if device == "cuda" and not usable_gpus():
         raise RuntimeError(
-            f"A worker on {platform.node()} has a GPU, but torch {torch.__version__} finds none there: install a torch "
-            "with CUDA, or compute on CPUs with device=cpu."
+            f"A worker on {platform.node()} has a GPU, but torch {torch.__version__} finds none there: "
+            f"{advice_without_gpu()}, or compute on CPUs with device=cpu."
         )
     torch.set_num_threads(num_threads)
+    cv2.setNumThreads(num_threads)
     if device == "cuda":
-        # With TF32, convolutions and products in "float32" keep 10 of its 23 bits.
-        torch.backends.cudnn.allow_tf32 = torch.backends.cuda.matmul.allow_tf32 = False
-        # On H100 and H200, cuDNN would plan the attention anew for each batch size and shape of image.
-        torch.backends.cuda.enable_cudnn_sdp(False)
+        apply_cuda_settings()
     survive_fork(device)
     keep_memory()
 

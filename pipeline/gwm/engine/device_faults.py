@@ -6,7 +6,7 @@ from typing import Any
 from gwm.common.errors import UnitError
 from gwm.engine.stage import Stage, failed
 from gwm.resume.units import Failure, Postponed, unit_of
-from gwm_model.errors import first_line
+from gwm_model.errors import first_line, lacks_gpu_memory
 
 OWN_SHARE = 0.8
 """Share of a GPU's memory that one process can have; the driver takes some."""
@@ -58,5 +58,4 @@ def after_device_fault(
 
 def is_out_of_memory(error: Exception) -> bool:
     """Whether an error says that a GPU or the machine lacks memory."""
-    is_of_torch = type(error).__name__ == "OutOfMemoryError" or "can't allocate memory" in str(error)
-    return is_of_torch or isinstance(error, MemoryError)
+    return lacks_gpu_memory(error) or "can't allocate memory" in str(error) or isinstance(error, MemoryError)

@@ -33,6 +33,7 @@ from ray.data.datasource import ReadTask
 from gwm.common.errors import GwmError
 from gwm.engine.failures import is_slow_start
 from gwm.engine.pools import Pool, cluster_resources
+from gwm.engine.rows import pickled_row
 from gwm.engine.stage import UNITS_COUNTED
 from gwm.resume.units import Ended, Input
 
@@ -247,7 +248,7 @@ def read_pages(file: Path, limit_file: Path, position: int, offset: int) -> Iter
             num_units, compressed, num_bytes = page
             position += num_units
             units = pa.decompress(compressed, num_bytes, "zstd", asbytes=True)
-            yield pa.table({"units": [units], "position": [position], "together": [together]})
+            yield pickled_row(units, position=position, together=together)
 
 
 def _let_in(position: int, limit_file: Path) -> int | None:

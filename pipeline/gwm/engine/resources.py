@@ -21,7 +21,7 @@ from gwm.common.placement import (
     TrainPlacement,
     WorkerPlacement,
 )
-from gwm.common.torch_setup import usable_gpus
+from gwm.common.torch_setup import advice_without_gpu, has_driver, usable_gpus
 from gwm.config import Device, SegmentConfig, TrainConfig
 from gwm.engine import gpu_machines
 from gwm_model.config import RAFT_VARIABLE
@@ -108,6 +108,8 @@ def say_device(config: Any) -> None:
     hint = " (device=cpu uses the CPUs)" if place.num_gpus else ""
     if not has_gpus:
         hint = "; no GPU was found (device=cuda requires one)"
+        if is_one_machine(at) and has_driver():
+            hint = f"; this machine has a GPU driver, but no GPU was found: {advice_without_gpu()}"
     if local_ray.reserved() and is_one_machine(at):
         hint = ", as this Ray worker has reserved (placement.address=auto uses the cluster)"
     if not number:
@@ -186,7 +188,8 @@ def _gpus_for_each(stated: float | None, device: Device, machines: Machines, *, 
             )
         import torch  # takes seconds, and a command with nothing to do needs none
 
-        raise GwmError(f"{asked}, but torch {torch.__version__} finds no GPU on this machine.")
+        advice = f": {advice_without_gpu()}" if has_driver() else ""
+        raise GwmError(f"{asked}, but torch {torch.__version__} finds no GPU on this machine{advice}.")
     return wanted
 
 

@@ -20,7 +20,7 @@ from gwm.common.errors import NothingToDoError, UnitError
 from gwm.common.placement import TaskPlacement
 from gwm.formats.dataset import Dataset
 from gwm.inputs.files import InputAwayError
-from gwm.resume.units import Bundle, Ended, Failure, Outcome, Timed, Unit, add_seconds, bare, unit_of
+from gwm.resume.units import Bundle, Ended, Failure, Outcome, Unit, add_seconds, bare, unit_of
 
 UNITS_COUNTED = 2_500
 """This many units are listed without waiting for a result, so that progress knows the total."""
@@ -39,6 +39,8 @@ class Stage(Generic[In, Out]):
     GPUs that the command has chosen for its networks."""
     is_shared: ClassVar[bool] = False
     """Whether several threads may process the stage's units at once, in a process that has all cores for itself."""
+    only_reads: ClassVar[bool] = False
+    """Whether it changes no array of its units. On Ray, it then reads the large ones in the object store."""
     placed_as: ClassVar[str] = ""
     """The name of another stage, whose entry in `placement` also overrides this stage's `resources`."""
     num_threads = 1
@@ -67,7 +69,7 @@ class Stage(Generic[In, Out]):
         raise NotImplementedError
 
     def work_together(self, units: Sequence[In]) -> None:
-        """Does what is faster for all units of a bundle at once, before `work` gets each. It raises no UnitError."""
+        """Does what is faster for all units of a task at once, before `work` gets each. It raises no UnitError."""
 
     def __call__(self, unit: In | Ended | Bundle) -> Iterator[Any]:
         """Runs and times `work` on a unit of work, or on each of a bundle. Ended units pass through unchanged."""
@@ -79,21 +81,23 @@ class Stage(Generic[In, Out]):
             return
         began = time.monotonic()
         for result in self._work_or_failure(unit):
-            first = result[0] if isinstance(result, list) else result
-            first = unit_of(first) or first
-            if isinstance(first, Timed):
-                first.seconds[self.name()] = time.monotonic() - began
+            add_seconds(
+                result[:1] if isinstance(result, list) else [result], self.name(), time.monotonic() - began
+            )
             yield result
             began = time.monotonic()
 
-    def _each_of(self, bundle: Bundle) -> Iterator[Any]:
+    def do_together(self, units: Sequence[object]) -> None:
+        """Runs `work_together` on those of some units of work that have not ended, and adds its time to the first."""
+        pending: list[Any] = [unit for unit in units if not isinstance(unit, Ended | Bundle)]
         began = time.monotonic()
-        self.work_together([unit for unit in bundle.units if not isinstance(unit, Ended)])
-        shared_s, is_counted = time.monotonic() - began, False
+        self.work_together(pending)
+        add_seconds(pending, self.name(), time.monotonic() - began)
+
+    def _each_of(self, bundle: Bundle) -> Iterator[Any]:
+        self.do_together(bundle.units)
         for unit in bundle.units:
-            for result in self(unit):
-                is_counted = is_counted or add_seconds([result], self.name(), shared_s)
-                yield result
+            yield from self(unit)
 
     def _work_or_failure(self, unit: In) -> Iterator[Any]:
         try:

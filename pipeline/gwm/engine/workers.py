@@ -6,7 +6,6 @@ other workers (`executor.with_retries`).
 """
 
 import math
-import pickle
 import socket
 import time
 import traceback
@@ -17,6 +16,8 @@ from functools import wraps
 from threading import Event
 from typing import Any, ClassVar
 
+import cv2
+import pyarrow as pa
 import ray
 import ray.data
 
@@ -31,15 +32,16 @@ from gwm.engine.pools import Pool
 from gwm.engine.progress_relay import ProgressRelay
 from gwm.engine.ray_start import free_resources
 from gwm.engine.resources import cpus_of, fitted_to_machine, torch_device, torch_threads
+from gwm.engine.rows import Row, as_row, rows_in, units_of, with_values
 from gwm.engine.shared_state import num_restarts
 from gwm.engine.stage import Stage, kept_together
 from gwm.engine.waiting import Need, saying_what_is_missing
 from gwm.resume.units import WAITING, Bundle, Ended, Failure, Postponed, add_seconds, unbundled
 
 Place = TaskPlacement | StagePlacement
-Row = dict[str, Any]
-"""A row of a Ray dataset: units that one worker does, one after another. `_row` makes it."""
 
+BY_BLOCK: Mapping[str, Any] = {"batch_size": None, "batch_format": "pyarrow", "zero_copy_batch": True}
+"""With these arguments, Dataset.map_batches hands each block over as it is."""
 MAX_BLOCKS = 1024
 """The most Ray blocks for a list of units. In a longer list, several units share a block, and so a worker."""
 PLANS_REPORTED = 64
@@ -75,8 +77,11 @@ def run_on_ray(
     datasets: Iterator[ray.data.Dataset]
     with ExitStack() as stack:
         if isinstance(units, Sequence):
-            feed, rows = None, [*map(_row, units)]
-            datasets = iter([ray.data.from_items(rows, override_num_blocks=min(len(rows), MAX_BLOCKS))])
+            feed = None
+            rows = [as_row(unit if isinstance(unit, list) else [unit]) for unit in units]
+            size = math.ceil(len(rows) / MAX_BLOCKS)
+            blocks = [pa.concat_tables(rows[start : start + size]) for start in range(0, len(rows), size)]
+            datasets = iter([ray.data.from_arrow(blocks)])
         else:
             feed = stack.enter_context(Feed.of(units, pool))
             datasets = feed.datasets()
@@ -99,14 +104,14 @@ def run_on_ray(
                     feed.note_result(int(row["position"]))
                 if row["has_reported"]:
                     receive()
-                yield from unbundled(pickle.loads(row["units"]))  # noqa: S301  as all here, made by `_row`
+                yield from unbundled(units_of(row))
 
 
 def _rows_of(dataset: ray.data.Dataset) -> Iterator[Row]:
     """Yields each row as soon as it is made. `iter_rows` would hold it back until the next one is."""
     batch: Any
     for batch in dataset.iter_batches(batch_size=None, prefetch_batches=0, batch_format="pyarrow"):
-        yield from batch.to_pylist()
+        yield from rows_in(batch)
 
 
 def _sharing_last_task(
@@ -182,7 +187,7 @@ def _on_pool(
 ) -> ray.data.Dataset:
     """Adds a stage with a network to the dataset, named so that Ray's processes and errors show the stage's name."""
     options = pool.options()
-    dataset = dataset.map(
+    dataset = dataset.map_batches(
         type(type(stage).__name__, (_NetworkWorker,), {}),
         fn_constructor_kwargs={
             "stage": stage,
@@ -196,6 +201,7 @@ def _on_pool(
             "relay": relay,
         },
         label_selector=machines,
+        **BY_BLOCK,
         **options,
     )
     if pool.follows_cluster and not pool.num_gpus:  # Ray's own rule needs a queue at each worker
@@ -214,29 +220,34 @@ def _in_tasks(
 ) -> ray.data.Dataset:
     """Adds a stage without a network to the dataset, under the stage's name. The first one reports its first plans."""
 
-    @wraps(stage.work)
-    def operator(row: Row) -> Iterator[Row]:
-        stage.load("cpu", torch_threads(place))
+    def rows_for(row: Row) -> Iterator[pa.Table]:
         made: list[Any] = []
         with relay.sending() as has_sent:
-            for unit in pickle.loads(row["units"]):  # noqa: S301
+            for unit in units_of(row, read_only=stage.only_reads):
                 for result in kept_together(unit, stage(unit)):
                     units = result if isinstance(result, list) else [result]
                     if is_first and row["position"] <= PLANS_REPORTED:
                         relay.report_plans(units)
                     made += units
                     if len(made) >= row["together"]:
-                        yield _row(made, row, has_reported=has_sent())
+                        yield as_row(made, row, has_reported=row["has_reported"] or has_sent())
                         made = []
             if made:
-                yield _row(made, row, has_reported=has_sent())
+                yield as_row(made, row, has_reported=row["has_reported"] or has_sent())
+
+    @wraps(stage.work)
+    def operator(block: pa.Table) -> Iterator[pa.Table]:
+        cv2.setNumThreads(torch_threads(place))  # it would take all cores of the machine
+        stage.load("cpu", torch_threads(place))
+        for row in rows_in(block):
+            yield from rows_for(row)
 
     operator.__name__ = operator.__qualname__ = stage.name()
-    return dataset.flat_map(operator, label_selector=machines, **tasks(place))
+    return dataset.map_batches(operator, label_selector=machines, **BY_BLOCK, **tasks(place))
 
 
 def tasks(place: TaskPlacement | WorkerPlacement) -> dict[str, Any]:
-    """Keyword arguments of Dataset.map or flat_map for a stateless stage.
+    """Keyword arguments of Dataset.map or map_batches for a stateless stage.
 
     Resources are stated even where they are Ray's default: neighbours without any would be fused into the
     next stage's actors.
@@ -288,7 +299,18 @@ class DeviceWorker:
         if self._num_faults:
             time.sleep(min(2.0**self._num_faults, self.longest_wait_s))
         may_restart = self._is_proven
+        if len(units) > 1:
+            self._try_together(units)
         return [unit if isinstance(unit, Ended) else self._result_of(unit, may_restart) for unit in units]
+
+    def _try_together(self, units: Sequence[object]) -> None:
+        """Lets a task's units share batches. If the device fails, each unit meets that by itself afterwards."""
+        try:
+            self._load()
+            self._stage.do_together(units)
+        except Exception as error:
+            if not is_fault_of_device(error):
+                raise
 
     def _result_of(self, unit: object, may_restart: bool) -> object:
         try:
@@ -352,32 +374,21 @@ class _NetworkWorker(DeviceWorker):
         self._relay = relay
         self._idle_since_s: float | None = None
 
-    def __call__(self, row: Row) -> Row:
+    def __call__(self, block: pa.Table) -> pa.Table:
+        return pa.concat_tables(map(self._row_for, rows_in(block)))
+
+    def _row_for(self, row: Row) -> pa.Table:
         began_s = time.monotonic()
-        units = pickle.loads(row["units"])  # noqa: S301
+        units = units_of(row, read_only=self._stage.only_reads)
         num_computed = sum(not isinstance(unit, Ended) for unit in units)
         with self._relay.sending() as has_sent:
             made = self.do_all(units)
         add_seconds(made, WAITING, 0.0 if self._idle_since_s is None else began_s - self._idle_since_s)
         self._idle_since_s = time.monotonic()
-        result = _row(made, row, has_reported=has_sent())
-        if num_computed:
-            result["unit_bytes"] = max(len(row["units"]), len(result["units"])) / num_computed
-            result["unit_s"] = (self._idle_since_s - began_s) / num_computed
-        return result
-
-
-def _row(made: object, before: Row | None = None, *, has_reported: bool = False) -> Row:
-    """Pickles a stage's results into a Ray Data row, which keeps what its input row `before` holds for the feed.
-
-    `unit_bytes` and `unit_s` are the size and the time of such a unit in the network; 0 if that has computed none.
-    """
-    before = before or {}
-    return {
-        "units": pickle.dumps(made if isinstance(made, list) else [made], protocol=5),
-        "position": int(before.get("position", 0)),
-        "together": int(before.get("together", 1)),
-        "unit_bytes": float(before.get("unit_bytes", 0)),
-        "unit_s": float(before.get("unit_s", 0)),
-        "has_reported": bool(has_reported or before.get("has_reported")),
-    }
+        result = as_row(made, row, has_reported=row["has_reported"] or has_sent())
+        if not num_computed:
+            return result
+        num_bytes = max(len(row["units"]) + len(row["arrays"]), result.nbytes)
+        return with_values(
+            result, unit_bytes=num_bytes / num_computed, unit_s=(self._idle_since_s - began_s) / num_computed
+        )

@@ -30,8 +30,9 @@ from gwm.formats.record import OWN_NETWORK_KEY
 from gwm.io import storage
 from gwm.media.video import Frames, fitted_size
 from gwm.resume.units import Clip, ClipFlow
+from gwm_model.device_plan import ON_CPU
 from gwm_model.errors import OwnNetworkError
-from gwm_model.flow.estimator import CPU_PAIRS, FlowEstimator, load_flow_estimator
+from gwm_model.flow.estimator import FlowEstimator, load_flow_estimator
 
 
 def load_estimator(
@@ -137,7 +138,7 @@ class EstimateFlow(Stage[Clip, Clip]):
 
         A CPU gains nothing by it, and a clip's flow would depend in its last bits on the clips beside it.
         """
-        if isinstance(self._source, FlowFiles) or self._source.pairs_per_batch <= CPU_PAIRS:
+        if isinstance(self._source, FlowFiles) or self._source.pairs_per_batch <= ON_CPU.batch_pairs:
             return
         by_size: dict[tuple[int, ...], list[tuple[Clip, Frames]]] = {}
         for clip in units:

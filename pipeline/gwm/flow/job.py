@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, Literal
 
 from gwm.common.console import say
 from gwm.common.fingerprint import Scalar
@@ -13,7 +13,7 @@ from gwm.engine.executor import Stages
 from gwm.engine.job import Job
 from gwm.engine.job_run import JobRun
 from gwm.engine.resolve import resolve
-from gwm.engine.resources import num_cpus_at
+from gwm.engine.resources import num_cpus_at, torch_device, with_devices
 from gwm.engine.run import Run
 from gwm.engine.workload import Workload
 from gwm.flow.bundles import VideoGroup, in_groups
@@ -26,6 +26,7 @@ from gwm.formats.dataset import Dataset
 from gwm.formats.record import DatasetRecord, read_record
 from gwm.resume.to_do import JobInputs
 from gwm.resume.units import Input, Outcome
+from gwm_model.device_plan import plan_for
 
 SHORT_CLIP_FRAMES = 8
 """Frames per clip under a frame budget, if the budget has to be spent on consecutive frames."""
@@ -62,7 +63,7 @@ def flow_job(config: PrepareConfig, videos: JobInputs) -> Job[PrepareConfig]:
     if not config.estimate_flow.has_network:
         config = replace(config, device="cpu")
     existing = read_record(config.output)
-    config = _with_original_iterations(config, existing)
+    config = _with_iterations(config, existing)
     even_sampling_px = _even_sampling_px(config, videos, existing)
     contents: dict[str, Scalar] = {"even_sampling_px": even_sampling_px} if even_sampling_px else {}
     contents |= own_network_values(config.estimate_flow)
@@ -70,12 +71,19 @@ def flow_job(config: PrepareConfig, videos: JobInputs) -> Job[PrepareConfig]:
     return job.without("max_frames")  # a larger budget adds to the same output
 
 
-def _with_original_iterations(config: PrepareConfig, existing: DatasetRecord | None) -> PrepareConfig:
-    """Returns the config with an existing output's number of RAFT's updates, unless the user has given one."""
-    recorded = existing.number("estimate_flow.iterations") if existing else 0
-    if not recorded or config.estimate_flow.iterations != "auto":
+def _with_iterations(config: PrepareConfig, existing: DatasetRecord | None) -> PrepareConfig:
+    """Resolves RAFT's `iterations=auto`: as an existing output has it, or else by the plan for the job's device."""
+    if config.estimate_flow.iterations != "auto":
         return config
-    return replace(config, estimate_flow=replace(config.estimate_flow, iterations=recorded))
+    iterations: int | Literal["auto"] = "auto"
+    if existing:
+        iterations = existing.number("estimate_flow.iterations") or "auto"
+    elif (
+        config.estimate_flow.estimator in ("raft_large", "raft_small") and config.estimate_flow.files is None
+    ):
+        config = with_devices(config)
+        iterations = plan_for(torch_device(config.placement.estimate_flow)).flow_updates
+    return replace(config, estimate_flow=replace(config.estimate_flow, iterations=iterations))
 
 
 def _even_sampling_px(config: PrepareConfig, videos: JobInputs, existing: DatasetRecord | None) -> int:

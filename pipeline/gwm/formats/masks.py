@@ -23,9 +23,10 @@ from gwm.formats.objects import (
     with_box_column,
 )
 from gwm.formats.record import MASK_METHOD
-from gwm.formats.rle import encode_mask, tight_box
+from gwm.formats.rle import encode_edges, encode_mask, tight_box
 from gwm.inputs.columns import KEY, column_of
 from gwm.inputs.kinds import Source, member_at
+from gwm_model.postprocessing.mask_runs import MaskRuns
 
 if TYPE_CHECKING:  # it imports torch
     from gwm_model.inference.postprocess import Prediction
@@ -169,6 +170,19 @@ def mask_columns(prediction: "Prediction") -> dict[str, Any]:
         "area_fraction": np.count_nonzero(mask) / mask.size,
         "quality": prediction.quality,
         "object_score": prediction.object_score,
+    }
+
+
+def run_columns(runs: MaskRuns, object_score: float | None = None) -> dict[str, Any]:
+    """Does what `mask_columns` does, for a mask that was never drawn."""
+    height_px, width_px = runs.size_px
+    return {
+        "height_px": height_px,
+        "width_px": width_px,
+        "mask_rle": encode_edges(runs.edges, height_px, width_px),
+        "area_fraction": runs.area_fraction,
+        "quality": runs.quality,
+        "object_score": object_score,
     }
 
 

@@ -34,6 +34,7 @@ from gwm_model.config import (
     Supervision,
 )
 from gwm_model.detector.objects import Category
+from gwm_model.device_plan import plan_for
 from gwm_model.images import InputSize, tile_zoom
 from gwm_model.models.interface import Capabilities
 from gwm_model.models.segmenter import CAPABILITIES as OF_SEGMENTER
@@ -339,8 +340,6 @@ def write_segmenter(segmenter: Saveable, url: str) -> str:
 
 def open_predictor(config: SegmentConfig | EvaluateConfig, model: Model, device: str) -> "Predictor":
     """Returns a model's predictor on a device, with a command's options. Raises GwmError if a part is missing."""
-    from gwm_model.inference.predictor import default_batch_size
-
     if model.capabilities.predicts_foreground:
         check_refinement(config.refine)
     check_precision(config.precision, model, device)
@@ -355,7 +354,7 @@ def open_predictor(config: SegmentConfig | EvaluateConfig, model: Model, device:
         refine=config.refine,
         merger=_open_merger(config.merge, device) if uses_merger else None,
         input_scales=input_scales,
-        batch_size=config.batch_size or default_batch_size(device),
+        batch_size=config.batch_size or plan_for(device).batch_images,
         precision=config.precision,
         tiles=tiles,
         min_confidence=getattr(config, "min_confidence", 0.0),  # AP is scored on all objects

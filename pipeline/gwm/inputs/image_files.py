@@ -22,6 +22,7 @@ from gwm_model.image_io.estimated_range import EstimatedRange
 from gwm_model.image_io.originals import TURNED
 from gwm_model.images import Image
 
+DEFAULT_LIMITS = DecodeLimits()
 HEADER_BYTES = 2**18
 """A JPEG states its size within this many bytes, behind up to 64 KiB of EXIF data and a colour profile."""
 
@@ -37,22 +38,35 @@ def look_at_image(url: str) -> tuple[tuple[int, int], bool]:
 def stated_size(start: bytes) -> tuple[tuple[int, int], bool]:
     """Parses a JPEG or PNG header: the upright (height, width), and whether it names a camera. May raise anything."""
     with PIL.Image.open(io.BytesIO(start), formats=("JPEG", "PNG")) as picture:
-        exif = picture.getexif() if "exif" in picture.info else {}
-        size = picture.size if exif.get(Base.Orientation) in TURNED else picture.size[::-1]
-        return size, bool(exif.get(Base.Make) or exif.get(Base.Model))
+        return size_and_camera(picture)
+
+
+def size_and_camera(picture: PIL.Image.Image) -> tuple[tuple[int, int], bool]:
+    """Does what `stated_size` does, for a header that is open."""
+    exif = picture.getexif() if "exif" in picture.info else {}
+    size = picture.size if exif.get(Base.Orientation) in TURNED else picture.size[::-1]
+    return size, bool(exif.get(Base.Make) or exif.get(Base.Model))
 
 
 def image_bytes(url: str, skip_noai: bool = False) -> bytes:
     """Reads an image's file within the sandbox's limits of size and time."""
-    timeout_s = float(os.environ.get(URL_TIMEOUT_VARIABLE, DecodeLimits().url_timeout_s))
+    timeout_s = float(os.environ.get(URL_TIMEOUT_VARIABLE, DEFAULT_LIMITS.url_timeout_s))
     return read_input(url, max_bytes=max_pixels_here(), timeout_s=timeout_s, skip_noai=skip_noai)
 
 
-def decode_within_limits(name: str, encoded: bytes, flags: int, *, is_single: bool = False) -> Image:
+def decode_within_limits(
+    name: str, encoded: bytes, flags: int, *, is_single: bool = False, header: PIL.Image.Image | None = None
+) -> Image:
     """Decodes an image within the sandbox's limits. With `is_single`, its value range defaults to its own."""
     try:
         return decode_file(
-            shown(name), encoded, flags, value_range_here(is_single), max_pixels_here(), tiff_axes_here()
+            shown(name),
+            encoded,
+            flags,
+            value_range_here(is_single),
+            max_pixels_here(),
+            tiff_axes_here(),
+            header,
         )
     except UnreadableImageError as error:
         raise UnitError(str(error)) from error

@@ -25,12 +25,14 @@ import traceback
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from functools import partial
 from io import BufferedReader
 from pathlib import Path
-from threading import Semaphore, get_ident
+from threading import Lock, Semaphore, get_ident
 from typing import IO, ParamSpec, TypeVar, cast
 
 import numpy as np
+import numpy.typing as npt
 
 from gwm.common.console import say_once
 from gwm.common.errors import UnitError
@@ -55,6 +57,8 @@ TIFF_AXES_VARIABLE = "_GWM_TIFF_AXES"
 URL_TIMEOUT_VARIABLE = "_GWM_URL_TIMEOUT_S"
 PIPE_BYTES = 2**20
 """The largest pipe buffer that Linux allows unprivileged users. It speeds up the transfer of large arrays."""
+BLOCK_BYTES = 2**25
+ALIGNMENT_BYTES = 64
 NO_MEMORY = re.compile(
     r"failed to map segment|cannot map zero-fill pages|cannot allocate memory", re.IGNORECASE
 )
@@ -90,20 +94,51 @@ def sandboxed(limits: DecodeLimits, function: Callable[P, T], /, *args: P.args, 
 
     Its exceptions are re-raised. Raises UnitError if the child twice crashes or exceeds `timeout_s` or `max_bytes`.
     """
-    environment = {
+    return _called(limits, _environment_for(limits), _Memory(1), partial(function, *args, **kwargs))
+
+
+class _Memory:
+    """Hands out memory for the arrays of some calls, from blocks that are large enough for Linux's huge pages.
+
+    Mapping small pages for a photograph would take a third as long as decoding it.
+    """
+
+    def __init__(self, num_calls: int) -> None:
+        self._num_calls = num_calls
+        self._rest = np.empty(0, np.uint8)
+        self._lock = Lock()
+
+    def take(self, num_bytes: int) -> npt.NDArray[np.uint8]:
+        padded_bytes = -(-num_bytes // ALIGNMENT_BYTES) * ALIGNMENT_BYTES
+        with self._lock:
+            if padded_bytes > len(self._rest):
+                block_bytes = min(BLOCK_BYTES, self._num_calls * padded_bytes)
+                self._rest = np.empty(max(padded_bytes, block_bytes), np.uint8)
+            taken, self._rest = self._rest[:num_bytes], self._rest[padded_bytes:]
+        return taken
+
+
+def _environment_for(limits: DecodeLimits) -> dict[str, str]:
+    return {
         **os.environ,
+        "OPENCV_FOR_THREADS_NUM": "1",  # a worker with more cores has more children
         "OPENCV_IO_MAX_IMAGE_PIXELS": str(limits.max_pixels),
         VALUES_VARIABLE: json.dumps([limits.value_range, is_given(limits.value_range)]),
         TIFF_AXES_VARIABLE: limits.tiff_axes or "",
         URL_TIMEOUT_VARIABLE: str(limits.url_timeout_s),
         TRUST_VARIABLE: json.dumps(limits.trust_lists),
     }
-    call = pickle.dumps((limits.timeout_s, function, args, kwargs))
+
+
+def _called(
+    limits: DecodeLimits, environment: dict[str, str], memory: _Memory, function: Callable[[], T]
+) -> T:
+    call = pickle.dumps((limits.timeout_s, function))
     reason = ""
     for _ in range(ATTEMPTS):
         child = _running_child(limits.max_bytes, environment)
         try:
-            error, result, notes = _answer(child, call)
+            error, result, notes = _answer(child, call, memory)
         except (EOFError, OSError, pickle.UnpicklingError):
             reason = _why_it_ended(child.wait(), limits)
             continue
@@ -160,17 +195,21 @@ def each_sandboxed(
     """
     num_children = min(num_threads, 1 + len(of) // CALLS_OF_A_CHILD)
     a_child = Semaphore(num_children)
+    environment = _environment_for(limits)
+    memory = _Memory(len(of))
 
     def call(each: S) -> T | UnitError:
         try:
             fetched = fetch(each)
             with a_child:
-                return sandboxed(limits, function, fetched, *args)
+                return _called(limits, environment, memory, partial(function, fetched, *args))
         except UnitError as error:
             return error.with_traceback(None)  # which would keep what was fetched
         finally:
             release(each)
 
+    if num_children + num_ahead == 1:
+        return [*map(call, of)]
     with ThreadPoolExecutor(num_children + num_ahead) as threads:
         return [*threads.map(call, of)]
 
@@ -214,12 +253,12 @@ def _running_child(max_bytes: int, environment: dict[str, str]) -> Child:
     )
 
 
-def _answer(child: Child, call: bytes) -> Answer:
+def _answer(child: Child, call: bytes, memory: _Memory) -> Answer:
     calls, answers = cast("IO[bytes]", child.stdin), cast("BufferedReader", child.stdout)
     calls.write(call)
     calls.flush()
     message, sizes = pickle.load(answers)  # noqa: S301
-    arrays = [np.empty(num_bytes, np.uint8) for num_bytes in sizes]
+    arrays = [*map(memory.take, sizes)]
     if any(answers.readinto(array.data) < array.nbytes for array in arrays):
         raise EOFError
     return cast("Answer", pickle.loads(message, buffers=arrays))  # noqa: S301
@@ -265,7 +304,7 @@ def _answer_calls(calls: BufferedReader, answers: IO[bytes], max_bytes: int) -> 
     collector = _NoteCollector()
     logging.getLogger(NOTES_LOGGER).addHandler(collector)
     while calls.peek(1):
-        timeout_s, function, args, kwargs = pickle.load(calls)  # noqa: S301
+        timeout_s, function = pickle.load(calls)  # noqa: S301
         if not is_limited:  # what was imported until now does not count
             with suppress(ImportError):  # nor resource
                 _limit_memory(max_bytes)
@@ -274,14 +313,14 @@ def _answer_calls(calls: BufferedReader, answers: IO[bytes], max_bytes: int) -> 
         collector.notes.clear()
         answer: Answer
         try:
-            answer = None, function(*args, **kwargs), [*collector.notes]
+            answer = None, function(), [*collector.notes]
         except Exception as error:
             if _lacks_memory(error):
                 raise
             answer = _portable(error), None, []
         _end_in(0)
         _send(answer, answers)
-        del args, kwargs, answer  # an idle child holds no download
+        del function, answer  # an idle child holds no download
 
 
 def _lacks_memory(error: Exception) -> bool:

@@ -7,9 +7,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeVar
 
-import numpy as np
-import numpy.typing as npt
-
 from gwm.formats.masks import MaskRow
 from gwm.formats.video_flow import VideoFlow
 from gwm.inputs.kinds import Source
@@ -18,15 +15,13 @@ from gwm.media.ffmpeg.clock import Clock
 from gwm.media.ffmpeg.index import Look
 from gwm.media.frames import FrameList
 from gwm.media.images import Mask
-from gwm.media.video import Frames
 from gwm.resume.units import Unit, WithData
 from gwm.roi import RegionsOfInterest
-from gwm_model.images import Downscaled, Image, InputSize
+from gwm_model.images import Downscaled, Image, InputSize, as_pixels
 from gwm_model.postprocessing.carrying import FrameMotion
 
 if TYPE_CHECKING:  # it imports torch
-    from gwm.masks.sparse_maps import SparseMap
-    from gwm_model.detector.interface import DetectorOutput, RawObjects
+    from gwm_model.detector.interface import ModelOutput
     from gwm_model.inference.predictor import Predictor
 
 T = TypeVar("T")
@@ -92,8 +87,6 @@ Chunk = ImageChunk | VideoChunk
 class LoadedImages:
     """Decoded images of one unit of work; for video, also any shot numbers, sample frames of shots, and flow."""
 
-    images: Frames | None = None
-    """A video's readable frames, uint8 [N, 3, h, w], at the network's input size."""
     sizes_px: Sequence[tuple[int, int]]
     """Height and width of every image, after rotation by its EXIF orientation."""
     errors: Sequence[str]
@@ -101,61 +94,28 @@ class LoadedImages:
     away: Sequence[int] = ()
     """The positions of the images whose files were not there."""
     pictures: Sequence[Downscaled] = ()
-    """The readable images, downscaled: the pixels of still images, and JPEGs of frames and of very large stills."""
-    decoded: Sequence[Downscaled] = ()
-    """The `pictures` of video frames, with those that a GPU's crop refinement will need as pixels."""
+    """The readable images or frames, downscaled. Only stills for three or more tiles may be JPEGs."""
     for_alpha: Sequence[Image] = ()
     """With `write_alpha`, the still images at the size of their soft edges."""
     shots: Sequence[int] = ()
     """The index of each frame's shot; empty if the model needs no anchor frames."""
-    anchors: Frames | None = None
+    anchors: Sequence[Image] = ()
     """Anchor frames: samples of each shot, from which the foreground regions are chosen."""
     anchor_shots: Sequence[int] = ()
     """The index of each anchor frame's shot."""
     flow: VideoFlow | None = None
     """The frames' optical flow, where masks are refined by it."""
     motion: FrameMotion | None = None
-    """The motion of the readable frames, if the network sees only keyframes. After that, these are all that it saw."""
+    """The motion of the readable frames, if the network sees only keyframes."""
 
     @property
-    def frames(self) -> list[npt.NDArray[np.uint8]]:
-        """The video frames in `images` as a list; empty for still images."""
-        return [] if self.images is None else [*self.images]
-
-    @property
-    def for_network(self) -> Sequence[int]:
-        """The indices of the readable images that the network must see in any case."""
-        return self.motion.keyframes if self.motion else range(list(self.errors).count(""))
+    def frames(self) -> list[Image]:
+        """The `pictures` as pixels."""
+        return [*map(as_pixels, self.pictures)]
 
     def readable(self, values: Iterable[T]) -> list[T]:
         """Given one value per image, returns the values of the readable images."""
         return [value for value, error in zip(values, self.errors, strict=True) if not error]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Regions:
-    """The neural network's outputs for a chunk's images or keyframes, without tensors, to send to postprocessing."""
-
-    masks: Sequence[npt.NDArray[np.float32]] = ()
-    """Each image's region probabilities [K, h, w], with `write_segments`; else none."""
-    object_probability: Sequence[npt.NDArray[np.float32]] = ()
-    """Each image's foreground probability [h, w]."""
-    sparse_probability: Sequence["SparseMap"] = ()
-    """Stands in for `object_probability` on the way to another worker, if that only enlarges and encodes it."""
-    object_scores: Sequence[float] = ()
-    """Each image's `object_score`; empty if the model computes none."""
-    raw_objects: Sequence["RawObjects | None"] = ()
-    """Each image's separate objects, still to be decoded; None where no detector ran."""
-    features: Sequence[npt.NDArray[np.float16]] = ()
-    """Each image's deepest feature map [C, i, j], with `write_embeddings`; else none."""
-    is_refined: bool = False
-    """Whether the foreground probabilities follow the images' edges already."""
-    detections: Sequence["DetectorOutput"] = ()
-    """The outputs of a model that predicts only objects, which has none of the above."""
-
-    def probabilities(self) -> list[npt.NDArray[np.float32]]:
-        """Returns each image's foreground probability [h, w], however it was sent."""
-        return [*self.object_probability, *(each.dense() for each in self.sparse_probability)]
 
 
 @dataclass(slots=True)
@@ -175,6 +135,8 @@ class LoadedChunk(ChunkWithData):
     """A unit of work (a chunk of images or video frames) after decoding, with its pixels."""
 
     loaded: LoadedImages
+    outputs: "Sequence[ModelOutput] | None" = None
+    """The network's outputs, if they were computed together with those of other chunks."""
 
 
 @dataclass(slots=True)
@@ -182,7 +144,8 @@ class PredictedChunk(ChunkWithData):
     """A chunk of images after inference: the neural network's outputs, and the pixels that postprocessing needs."""
 
     loaded: LoadedImages
-    regions: Regions
+    outputs: "Sequence[ModelOutput]"
+    """One for each readable image."""
 
 
 @dataclass(slots=True)

@@ -13,6 +13,7 @@ from gwm.engine.executor import Executor
 from gwm.engine.job import Job
 from gwm.engine.job_run import JobRun
 from gwm.engine.resolve import check_job_precision, for_workers, resolve
+from gwm.engine.resources import torch_device, with_devices
 from gwm.engine.stage import Stage
 from gwm.formats.dataset import Dataset
 from gwm.formats.flow_reader import open_flow_dataset
@@ -31,6 +32,7 @@ from gwm.resume.lost_files import lost_files
 from gwm.resume.to_do import JobInputs
 from gwm_model import provenance
 from gwm_model.config import RefineConfig
+from gwm_model.device_plan import plan_for
 
 
 def masks_job(
@@ -59,7 +61,7 @@ def masks_job(
     refine = with_original_refinement(config.refine, existing)
     config = replace(config, refine=refinement_for(model.url, refine) if model else refine.resolved())
     config = replace(config, model=model.url if model else own_model(config))
-    config = with_fast_path(config, existing)
+    config = with_every_frame(with_fast_path(config, existing), existing)
     job = resolve("segment", config, existing, contents, model=model, sources=images)
     check_job_precision(job)
     return with_recorded_values(job, existing)
@@ -118,6 +120,18 @@ def with_fast_path(config: SegmentConfig, existing: DatasetRecord | None) -> Seg
         return config
     is_fast = existing.number("fast_path") if existing else not config.cutouts
     return replace(config, fast_path=bool(is_fast) and not config.needs_full_model)
+
+
+def with_every_frame(config: SegmentConfig, existing: DatasetRecord | None) -> SegmentConfig:
+    """Sets `every_frame` if it is unset: as an existing output has it, or else by the plan for the job's device."""
+    if config.every_frame is not None:
+        return config
+    if existing:
+        return replace(config, every_frame=bool(existing.number("every_frame")))
+    config = with_devices(config)
+    return replace(
+        config, every_frame=plan_for(torch_device(config.placement.segment_images)).sees_every_frame
+    )
 
 
 def with_recorded_values(job: Job[SegmentConfig], existing: DatasetRecord | None) -> Job[SegmentConfig]:

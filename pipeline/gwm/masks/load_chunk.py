@@ -1,15 +1,12 @@
 """Decodes the images or video frames of one unit of work (a chunk), and any sample frames of their shots.
 
-In the resulting `LoadedImages`, `images` are video frames at the network's input size, and `pictures` are downscaled
-copies of frames or still images. A *window* is a few consecutive chunks of a video that share their sample frames.
+A *window* is a few consecutive chunks of a video that share their sample frames.
 """
 
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, cast
-
-import numpy as np
 
 from gwm.common.console import Progress, printable, without_secrets
 from gwm.common.errors import UnitError
@@ -20,17 +17,17 @@ from gwm.engine.planning import clip_spans
 from gwm.engine.stage import Stage
 from gwm.formats.manifest import input_versions
 from gwm.formats.video_flow import read_video_flow
-from gwm.inputs.checksums import UNKNOWN, checksum, checksum_of_bytes
+from gwm.inputs.checksums import UNKNOWN, checksum
 from gwm.inputs.files import InputAwayError, is_bucket_object, read_if_small
 from gwm.inputs.kinds import MISSING, Source, is_web, member_at
 from gwm.inputs.sandbox import decoding_notes, each_sandboxed, sandboxed
 from gwm.inputs.web import Downloads, Fetched
 from gwm.masks.chunks import Chunk, ImageChunk, LoadedChunk, LoadedImages, VideoChunk
-from gwm.media.frames import FrameList, channels_last
-from gwm.media.images import downscale_fetched, read_downscaled_and_resized
+from gwm.media.frames import FrameList, as_pictures
+from gwm.media.images import Still, downscale_fetched, read_frame
 from gwm.media.video import Frames, MissingFramesError, close_video
 from gwm_model.flow.shots import find_shots
-from gwm_model.images import Downscaled, Image, InputSize, as_pixels, downscaled_size, encode_image
+from gwm_model.images import Downscaled, Image, as_pixels, downscaled_size
 from gwm_model.postprocessing.carrying import FrameMotion
 from gwm_model.stills import Downscaler
 
@@ -48,13 +45,11 @@ STAND_IN_DECODING_SHARE = 1 / 3
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FrameSpec:
-    """How to load a video's frames for a model: the input size, and whether sample or downscaled frames are needed."""
+    """How to load a video's frames for a model: their size, and whether sample frames or their motion are needed."""
 
-    input_px: tuple[int, int]
+    size_px: tuple[int, int]
     needs_anchors: bool = False
     """Whether the model chooses its foreground regions from anchor frames, which are samples of each shot."""
-    needs_pictures: bool = False
-    """Whether postprocessing reads the downscaled frames."""
     needs_motion: bool = False
     """Whether the network sees only keyframes, whose masks are carried to the other frames."""
 
@@ -81,13 +76,6 @@ class LoadChunk(Stage[Chunk, LoadedChunk]):
         with decoding_notes() as notes:
             loaded = self._loader.load(unit)
         unit.notes = [*unit.notes, *notes]
-        refines_crops = not unit.as_stills and self._config.refine.runs("crop_refinement")
-        if refines_crops and self._config.placement.segment_images.num_gpus:
-            # The GPU's worker would take 3 ms a frame.
-            decoded = list(loaded.pictures)
-            for index in loaded.for_network if decoded else ():
-                decoded[index] = as_pixels(decoded[index])
-            loaded = replace(loaded, decoded=decoded)
         yield LoadedChunk(unit, loaded)
 
 
@@ -142,9 +130,9 @@ class ChunkLoader:
         if self._config.flow is not None:
             frame_numbers = loaded.readable(chunk.frame_index)
             loaded.flow = read_video_flow(self._config.flow, chunk.names[0], frame_numbers)
-        if spec.needs_motion and loaded.frames:
+        if spec.needs_motion and loaded.pictures:
             positions = loaded.readable(range(chunk.start, chunk.start + len(loaded.errors)))
-            loaded.motion = FrameMotion.of(loaded.frames, positions)
+            loaded.motion = FrameMotion.of(loaded.frames, positions, self._model.inputs)
         if chunk.stand_in:
             Progress.within_unit(STAND_IN_DECODING_SHARE, chunk.unit)
         return loaded
@@ -153,11 +141,10 @@ class ChunkLoader:
         """Returns how the model that segments a chunk needs its frames."""
         size_px = chunk.height_px, chunk.width_px
         if chunk.stand_in:
-            return FrameSpec(input_px=chunk.stand_in.input_px(self._model.inputs, size_px))
+            return FrameSpec(size_px=chunk.stand_in.input_px(self._model.inputs, size_px))
         return FrameSpec(
-            input_px=self._model.inputs.for_image(*size_px),
+            size_px=downscaled_size(*size_px),
             needs_anchors=self._model.needs_anchors,
-            needs_pictures=self._config.loads_pictures,
             needs_motion=self._config.allows_keyframes and not (chunk.as_stills or self._model.needs_anchors),
         )
 
@@ -207,8 +194,8 @@ class ChunkLoader:
             positions = range(start, stop)
             loaded = self._load_frames(chunk, spec, positions)
             chunks[start] = loaded
-            if isinstance(loaded, LoadedImages) and loaded.images is not None:
-                frame_at.update(zip(loaded.readable(positions), loaded.images, strict=True))
+            if isinstance(loaded, LoadedImages):
+                frame_at.update(zip(loaded.readable(positions), loaded.frames, strict=True))
         if frame_at:
             _add_shots(chunks, frame_at, self._config.anchor_frames)
         return chunks
@@ -223,9 +210,8 @@ class ChunkLoader:
             return load_frames(
                 files,
                 size_px,
-                spec.input_px,
+                spec.size_px,
                 self._config.decode,
-                with_pictures=spec.needs_pictures,
                 keep_open=True,
                 num_threads=self.num_threads,
             )
@@ -253,11 +239,7 @@ def load_stills(
     downloads = ahead or _start_downloads(files.urls, limits)
 
     def fetch(url: str) -> tuple[str, Fetched | None]:
-        content = read_if_small(url) if is_bucket_object(url) else downloads.result(url)
-        if checksums is not None and not is_web(url):
-            source = Source(url=url, name=url, kind="image")
-            checksums[url] = checksum_of_bytes(content) if isinstance(content, bytes) else checksum(source)
-        return url, content
+        return url, read_if_small(url) if is_bucket_object(url) else downloads.result(url)
 
     num_ahead = OBJECTS_AHEAD if any(map(is_bucket_object, files.urls)) else 0  # archives are read in order
     results = each_sandboxed(
@@ -266,27 +248,31 @@ def load_stills(
         files.urls,
         [downscaler, Downscaler()] if with_alpha else [downscaler],
         limits.skip_noai is not False,  # for addresses in the rows of Parquet files
+        checksums is not None,
         num_threads=num_threads,
         fetch=fetch,
         release=downloads.release,
         num_ahead=num_ahead,
     )
-    sizes_px = []
-    downscaled = []
-    for_alpha = []
-    for result in results:
-        if isinstance(result, UnitError):
-            sizes_px.append(UNKNOWN_SIZE)
-            continue
-        by_downscaler, size_px = result
-        sizes_px.append(size_px)
-        downscaled.append(by_downscaler[0])
-        if with_alpha:
-            for_alpha.append(cast("Image", by_downscaler[1]))
-    errors = [_error_message(result) for result in results]
+    if checksums is not None:
+        for url, result in zip(files.urls, results, strict=True):
+            if not is_web(url):
+                checksums[url] = _checksum_of(url, result)
+    stills = [result for result in results if not isinstance(result, UnitError)]
     return LoadedImages(
-        sizes_px=sizes_px, errors=errors, away=_away(results), pictures=downscaled, for_alpha=for_alpha
+        sizes_px=[UNKNOWN_SIZE if isinstance(result, UnitError) else result.size_px for result in results],
+        errors=[_error_message(result) for result in results],
+        away=_away(results),
+        pictures=[still.downscaled[0] for still in stills],
+        for_alpha=[cast("Image", still.downscaled[1]) for still in stills] if with_alpha else [],
     )
+
+
+def _checksum_of(url: str, result: Still | UnitError) -> int:
+    """Returns the checksum of the bytes that were decoded. Only a large or an unreadable file is read again for it."""
+    if isinstance(result, Still) and result.checksum is not None and not member_at(url):
+        return result.checksum
+    return checksum(Source(url=url, name=url, kind="image"))
 
 
 def _web_urls(urls: Sequence[str]) -> list[str]:
@@ -321,14 +307,14 @@ def load_frames_as_stills(
     for start, stop in clip_spans(len(files), frames_at_once):
         group = files.pick(range(start, stop))
         try:
-            loaded = load_frames(group, size_px, size_px, limits, with_pictures=False, keep_open=True)
+            loaded = load_frames(group, size_px, size_px, limits, keep_open=True)
         except MissingFramesError:
             are_all_missing = stop == len(files) and not downscaled
             if are_all_missing:
                 raise
             loaded = LoadedImages(sizes_px=(), errors=[UNDECODABLE] * len(group))
         errors += loaded.errors
-        for frame in map(channels_last, loaded.frames):
+        for frame in loaded.frames:
             downscaled.append(downscaler(frame))
             if with_alpha:
                 for_alpha.append(as_pixels(Downscaler()(frame)))
@@ -340,70 +326,49 @@ def load_frames_as_stills(
 def load_frames(
     files: FrameList,
     size_px: tuple[int, int],
-    inputs: InputSize | tuple[int, int],
+    loaded_px: tuple[int, int],
     limits: DecodeLimits,
     *,
-    with_pictures: bool = True,
     keep_open: bool = False,
     num_threads: int = 1,
 ) -> LoadedImages:
-    """Reads video frames, both at the network's input size and downscaled. Raises UnitError if a video file fails."""
-    input_px = inputs.for_image(*size_px) if isinstance(inputs, InputSize) else inputs
+    """Reads video frames of `size_px`, resized to `loaded_px`. Raises UnitError if a video file fails."""
     if files.kind == "files":
-        return _load_frame_files(files.urls, input_px, limits, num_threads)
-    sizes_px = (input_px, downscaled_size(*size_px)) if with_pictures else (input_px,)
+        return _load_frame_files(files.urls, loaded_px, limits, num_threads)
     if files.kind == "video":
-        frames_by_size, errors = _decode_intact_frames(files, sizes_px, limits, keep_open=keep_open)
+        frames, errors = _decode_intact_frames(files, loaded_px, limits, keep_open=keep_open)
     else:
-        frames_by_size = [files.read(*size, limits) for size in sizes_px]
-        errors = [""] * len(files)
-    jpegs = []
-    if with_pictures:
-        jpegs = [encode_image(frame.transpose(1, 2, 0)) for frame in frames_by_size[1]]
-    return LoadedImages(
-        images=frames_by_size[0], sizes_px=[size_px] * len(files), errors=errors, pictures=jpegs
-    )
+        frames, errors = files.read(*loaded_px, limits), [""] * len(files)
+    return LoadedImages(sizes_px=[size_px] * len(files), errors=errors, pictures=as_pictures(frames))
 
 
 def _decode_intact_frames(
-    files: FrameList, sizes_px: tuple[tuple[int, int], ...], limits: DecodeLimits, *, keep_open: bool
-) -> tuple[list[Frames], list[str]]:
-    """Decodes a video file's intact frames at each size; also returns every frame's error, or an empty string.
+    files: FrameList, size_px: tuple[int, int], limits: DecodeLimits, *, keep_open: bool
+) -> tuple[Frames, list[str]]:
+    """Decodes a video file's intact frames; also returns every frame's error, or an empty string.
 
     Raises MissingFramesError if no frame is intact.
     """
     try:
-        return files.decode(sizes_px, limits, keep_open=keep_open), [""] * len(files)
+        return files.read(*size_px, limits, keep_open=keep_open), [""] * len(files)
     except MissingFramesError as missing:
         if len(missing.positions) == len(files):
             raise
         errors = [UNDECODABLE if position in missing.positions else "" for position in range(len(files))]
         intact = files.pick([position for position, error in enumerate(errors) if not error])
-        return intact.decode(sizes_px, limits, keep_open=keep_open), errors
+        return intact.read(*size_px, limits, keep_open=keep_open), errors
 
 
 def _load_frame_files(
-    urls: Sequence[str], input_px: tuple[int, int], limits: DecodeLimits, num_threads: int
+    urls: Sequence[str], size_px: tuple[int, int], limits: DecodeLimits, num_threads: int
 ) -> LoadedImages:
-    """Reads frames that are image files, both at the network's input size and as downscaled JPEGs."""
-    results = each_sandboxed(limits, read_downscaled_and_resized, urls, *input_px, num_threads=num_threads)
-    sizes_px = []
-    jpegs = []
-    frames = []
-    for result in results:
-        if isinstance(result, UnitError):
-            sizes_px.append(UNKNOWN_SIZE)
-            continue
-        jpeg, size_px, frame = result
-        sizes_px.append(size_px)
-        jpegs.append(jpeg)
-        frames.append(frame)
+    """Reads frames that are image files, and resizes them."""
+    results = each_sandboxed(limits, read_frame, urls, *size_px, num_threads=num_threads)
     return LoadedImages(
-        images=np.stack(frames) if frames else np.empty((0, 3, *input_px), np.uint8),
-        sizes_px=sizes_px,
+        sizes_px=[UNKNOWN_SIZE if isinstance(result, UnitError) else result[1] for result in results],
         errors=[_error_message(result) for result in results],
         away=_away(results),
-        pictures=jpegs,
+        pictures=[result[0] for result in results if not isinstance(result, UnitError)],
     )
 
 
@@ -426,12 +391,12 @@ def _add_shots(
     """
     positions = sorted(frame_at)
     frames = [frame_at[position] for position in positions]
-    shots = find_shots((frame.transpose(1, 2, 0) for frame in frames), anchor_frames)
+    shots = find_shots(frames, anchor_frames)
     shot_at: dict[int, int] = {}
     for number, shot in enumerate(shots):
         shot_at |= dict.fromkeys(positions[shot.frames], number)
     for start, chunk in chunks.items():
-        if isinstance(chunk, UnitError) or chunk.images is None or not len(chunk.images):
+        if isinstance(chunk, UnitError) or not chunk.pictures:
             continue
         readable_positions = chunk.readable(range(start, start + len(chunk.errors)))
         chunk.shots = [shot_at[position] for position in readable_positions]
@@ -441,5 +406,5 @@ def _add_shots(
             for index in shots[number].anchors:
                 anchors.append(frames[index])
                 anchor_shots.append(number)
-        chunk.anchors = np.stack(anchors)
+        chunk.anchors = anchors
         chunk.anchor_shots = anchor_shots

@@ -1,10 +1,11 @@
 """The two inference stages: `SegmentImages` runs each chunk's network, and `RefineMasks` postprocesses its outputs.
 
-A CPU worker does both in the first stage. With a GPU they are separate, so that Ray scales them independently; after
-the mask refiner, the second stage only upsamples and encodes masks. Both import torch only in their workers.
+A CPU worker does both in the first stage. A GPU finishes plain masks itself, and the second stage takes only what would
+keep that GPU waiting, such as separate objects and soft edges. Both import torch only where they compute.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 
 from gwm.common.errors import UnitError
 from gwm.common.placement import SHARES_A_CPU
@@ -18,9 +19,10 @@ from gwm.roi import RegionsOfInterest
 
 
 class SegmentImages(Stage[LoadedChunk, PredictedChunk | MaskedChunk]):
-    """The stage that runs a neural network on each chunk of images; it makes masks too unless `RefineMasks` follows."""
+    """The stage that runs a neural network on each chunk of images; it leaves only slow work to `RefineMasks`."""
 
     has_network = True
+    only_reads = True
 
     def __init__(self, job: Job[SegmentConfig], *, loads_model_late: bool = False) -> None:
         self._job = job
@@ -34,15 +36,24 @@ class SegmentImages(Stage[LoadedChunk, PredictedChunk | MaskedChunk]):
             self._job, device, num_threads, loads_model_late=self._loads_model_late
         )
         self._roi = RegionsOfInterest.of(self._job.output)
+        self._is_on_gpu = device != "cpu"
+
+    def work_together(self, units: Sequence[LoadedChunk]) -> None:
+        """On a GPU, lets the still images of all chunks share batches. A CPU gains nothing by it."""
+        stills = [unit for unit in units if unit.chunk.as_stills and not unit.chunk.stand_in]
+        if self._is_on_gpu and len(stills) > 1:
+            with suppress(FloatingPointError):  # `work` then finds the chunk that is to blame
+                for unit, outputs in zip(stills, self._predict.predict_stills(stills), strict=True):
+                    unit.outputs = outputs
 
     def work(self, unit: LoadedChunk) -> Iterator[PredictedChunk | MaskedChunk]:
         """Runs the neural network on a chunk of decoded images; yields its outputs, or the finished masks."""
-        from gwm.masks.inference import postprocess_chunk
+        from gwm.masks.mask_rows import needs_postprocessing, postprocess_chunk
 
         config = self._job.config
         try:
             predicted = self._predict(unit)
-            if config.refines_apart:
+            if config.refines_apart and needs_postprocessing(predicted, config):
                 yield predicted
             else:
                 yield postprocess_chunk(predicted, config, self._roi)
@@ -50,7 +61,7 @@ class SegmentImages(Stage[LoadedChunk, PredictedChunk | MaskedChunk]):
             raise UnitError(str(error)) from error
 
 
-class RefineMasks(Stage[PredictedChunk, MaskedChunk]):
+class RefineMasks(Stage[PredictedChunk | MaskedChunk, MaskedChunk]):
     """The CPU stage that turns probability maps into masks. Raises GwmError if a requested CRF is not installed."""
 
     resources = SHARES_A_CPU
@@ -59,9 +70,12 @@ class RefineMasks(Stage[PredictedChunk, MaskedChunk]):
         self._job = job
         self._roi = RegionsOfInterest.of(job.output)
 
-    def work(self, unit: PredictedChunk) -> Iterator[MaskedChunk]:
-        """Turns the network's outputs into masks."""
-        from gwm.masks.inference import postprocess_chunk
+    def work(self, unit: PredictedChunk | MaskedChunk) -> Iterator[MaskedChunk]:
+        """Turns the network's outputs into masks, unless they are masks already."""
+        if isinstance(unit, MaskedChunk):
+            yield unit
+            return
+        from gwm.masks.mask_rows import postprocess_chunk
 
         check_refinement(self._job.config.refine)
         keep_memory()

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import Any, Literal, TypeVar
+from typing import Literal, TypeVar
 
 import cv2
 import numpy as np
@@ -19,7 +19,7 @@ from gwm.io import storage
 from gwm.media.ffmpeg.index import VideoIndex
 from gwm.media.ffmpeg.streams import Numbers
 from gwm.media.images import decode_images
-from gwm.media.video import FROM_START, Frames, SizesPx, changes_size, close_video, decode_frames, probe
+from gwm.media.video import FROM_START, Frames, changes_size, close_video, decode_frames, probe
 from gwm_model.image_io.tiff.layout import Frame
 from gwm_model.image_io.value_range import Levels
 from gwm_model.images import Image, decode_image, resize_image
@@ -98,24 +98,6 @@ class FrameList:
             )
         if self.kind == "flow":
             return sandboxed(limits, _stored_frames, self.urls, self.numbers, **size)
-        (frames,) = self.decode(
-            ((height_px, width_px),),
-            limits,
-            num_threads=num_threads,
-            skip_broken=skip_broken,
-            keep_open=keep_open,
-            channels=channels,
-        )
-        return frames
-
-    def stream(self, size_px: tuple[int, int], limits: DecodeLimits, at_once: int = 32) -> Iterator[Image]:
-        """Yields the frames as [H, W, 3], decoding a few at a time. Use it within `closing_video`."""
-        for start in range(0, len(self), at_once):
-            some = self.pick(range(len(self))[start : start + at_once])
-            yield from map(channels_last, some.read(*size_px, limits, keep_open=True))
-
-    def decode(self, sizes_px: SizesPx, limits: DecodeLimits, **options: Any) -> list[Frames]:
-        """Decodes the frames of a video file once, and returns them at each size. `options` are those of `read`."""
         source = Source(url=self.urls[0], name=self.urls[0], kind="video")
         frames = probed_frames(source, limits).pick(self.numbers) if self.numbers else self
         return sandboxed(
@@ -131,9 +113,18 @@ class FrameList:
             levels=frames.levels,
             timed=frames.timed,
             version=frames.version,
-            sizes_px=sizes_px,
-            **options,
+            size_px=(height_px, width_px),
+            num_threads=num_threads,
+            skip_broken=skip_broken,
+            keep_open=keep_open,
+            channels=channels,
         )
+
+    def stream(self, size_px: tuple[int, int], limits: DecodeLimits, at_once: int = 32) -> Iterator[Image]:
+        """Yields the frames as [H, W, 3], decoding a few at a time. Use it within `closing_video`."""
+        for start in range(0, len(self), at_once):
+            some = self.pick(range(len(self))[start : start + at_once])
+            yield from map(channels_last, some.read(*size_px, limits, keep_open=True))
 
     def notes(self, name: str, limits: DecodeLimits) -> list[str]:
         """Returns a warning if the frames just decoded from this video changed size, else an empty list."""
@@ -147,6 +138,15 @@ class FrameList:
 def channels_last(frame: Frames) -> Image:
     """Converts a frame [C, H, W] to a contiguous image [H, W, C]."""
     return np.asarray(cv2.merge([*frame]), np.uint8)
+
+
+def as_pictures(frames: Frames) -> list[Image]:
+    """Does what `channels_last` does for each frame, in the frames' own memory: mapping more would take as long."""
+    pictures = frames.reshape(len(frames), *frames.shape[2:], frames.shape[1])
+    merged = np.empty(pictures.shape[1:], np.uint8)
+    for picture, frame in zip(pictures, frames, strict=True):
+        picture[:] = cv2.merge([*frame], merged)
+    return [*pictures]
 
 
 @contextmanager

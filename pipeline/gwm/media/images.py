@@ -5,23 +5,25 @@ Grey, CMYK, 16-bit and palette images become sRGB on a plain background. An anim
 
 import io
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import nullcontext, suppress
-from functools import cache, partial
+from functools import cache
+from typing import NamedTuple
 
 import cv2
 import numpy as np
 import numpy.typing as npt
+import PIL.Image
 from PIL.ExifTags import Base
 
 from gwm.common.errors import UnitError
-from gwm.inputs.files import shown
+from gwm.inputs.checksums import checksum_of_bytes
+from gwm.inputs.files import SMALL_BYTES, shown
 from gwm.inputs.image_files import (
-    HEADER_BYTES,
     decode_within_limits,
     image_bytes,
     max_pixels_here,
-    stated_size,
+    size_and_camera,
     tiff_axes_here,
     value_range_here,
 )
@@ -39,7 +41,6 @@ from gwm_model.images import (
     Downscaled,
     Image,
     as_pixels,
-    encode_downscaled,
     encode_image,
     resize_image,
 )
@@ -59,12 +60,7 @@ HAS_LOCATION = re.compile(rb"\x88\x25\0\x04|\x25\x88\x04\0|GPSLatitude")
 
 def read_image(url: str) -> Image:
     """The image [H, W, 3]; UnitError if it cannot be read."""
-    return decode_photograph(url, image_bytes(url))
-
-
-def decode_photograph(name: str, encoded: bytes, *, is_single: bool = False) -> Image:
-    """Decodes an image file's bytes to RGB. With `is_single`, its value range is not shared with other images."""
-    return swapped(decode_within_limits(name, encoded, IN_COLOUR, is_single=is_single))
+    return swapped(decode_within_limits(url, image_bytes(url), IN_COLOUR))
 
 
 def read_original(url: str) -> Original:
@@ -79,15 +75,14 @@ def open_single(image: str | bytes, downscaler: Downscaler | None) -> tuple[Orig
     pixels = original.shown()
     if downscaler is None:
         return original, pixels, pixels
-    (downscaled,), _ = _downscale(name, encoded, [downscaler], lambda: pixels)
+    (downscaled,), _ = _downscale(name, encoded, [downscaler], pixels=pixels)
     return original, pixels, downscaled
 
 
 def downscale_single(image: str | bytes, downscaler: Downscaler, name: str = "") -> tuple[Downscaled, Size]:
     """Decodes one standalone URL or bytes only for inference. Returns it downscaled, and its height and width."""
     own_name, encoded = _named(image)
-    whole = partial(decode_photograph, name or own_name, encoded, is_single=True)
-    (downscaled,), size_px = _downscale(name or own_name, encoded, [downscaler], whole)
+    (downscaled,), size_px = _downscale(name or own_name, encoded, [downscaler], is_single=True)
     return downscaled, size_px
 
 
@@ -95,26 +90,35 @@ def _named(image: str | bytes) -> tuple[str, bytes]:
     return ("the image", image) if isinstance(image, bytes) else (image, image_bytes(image))
 
 
-def read_image_at(url: str, height_px: int, width_px: int) -> tuple[Image, tuple[int, int]]:
-    """The image [3, height_px, width_px], and its original height and width; UnitError if it cannot be read."""
-    return _resized(read_image(url), height_px, width_px)
+def read_frame(url: str, height_px: int, width_px: int) -> tuple[Image, Size]:
+    """The image at this size, and its original height and width; UnitError if it cannot be read."""
+    image = read_image(url)
+    return resize_image(image, height_px, width_px), (image.shape[0], image.shape[1])
 
 
 def read_downscaled(url: str) -> tuple[bytes, Size]:
     """The downscaled image as a JPEG, and the original height and width; UnitError if it cannot be read."""
-    (downscaled,), size_px = downscale_fetched((url, None), [Downscaler()])
+    (downscaled,), size_px, _ = downscale_fetched((url, None), [Downscaler()])
     return encode_image(as_pixels(downscaled)), size_px
+
+
+class Still(NamedTuple):
+    """A still image, decoded for inference."""
+
+    downscaled: list[Downscaled]
+    """The result of each downscaler."""
+    size_px: Size
+    checksum: int | None
+    """That of the file, if it was asked for and the file is small."""
 
 
 def downscale_fetched(
     image: tuple[str, bytes | UnitError | None],
     downscalers: Sequence[Downscaler],
     skip_noai: bool = False,
-) -> tuple[list[Downscaled], Size]:
-    """Decodes a (URL, prefetched bytes or error) pair; returns each downscaler's result, and the original size.
-
-    With None in place of the bytes, the URL is read here.
-    """
+    with_checksum: bool = False,
+) -> Still:
+    """Decodes a (URL, prefetched bytes or error) pair. With None in place of the bytes, the URL is read here."""
     url, content = image
     if isinstance(content, UnitError):
         raise content
@@ -123,7 +127,8 @@ def downscale_fetched(
         raise UnitError(
             f"{shown(url)} is a TIFF stack: save it in a folder or a bucket, where gwm reads it as a video"
         )
-    return _downscale(url, encoded, downscalers, partial(decode_photograph, url, encoded))
+    checksum = checksum_of_bytes(encoded) if with_checksum and len(encoded) < SMALL_BYTES else None
+    return Still(*_downscale(url, encoded, downscalers), checksum)
 
 
 class _OtherSizeError(Exception):
@@ -131,48 +136,50 @@ class _OtherSizeError(Exception):
 
 
 def _downscale(
-    name: str, encoded: bytes, downscalers: Sequence[Downscaler], decode_whole: Callable[[], Image]
+    name: str,
+    encoded: bytes,
+    downscalers: Sequence[Downscaler],
+    *,
+    is_single: bool = False,
+    pixels: Image | None = None,
 ) -> tuple[list[Downscaled], Size]:
-    """Downscales a file. A large JPEG is decoded at a half, a quarter or an eighth of its size, if that will do."""
-    whole = cache(decode_whole)
-    if (stated := _size_of_jpeg(encoded)) is not None and max(stated) >= LARGE_JPEG_PX:
+    """Downscales a file. A large JPEG is decoded at a half, a quarter or an eighth of its size, if that will do.
+
+    With `is_single`, its value range is not shared with other images. `pixels` are the image, if it is decoded already.
+    """
+    header = open_header(encoded) if encoded.startswith(JPEG_MARK) else None
+
+    @cache
+    def decoded(flags: int) -> Image:
+        if flags == IN_COLOUR and pixels is not None:
+            return pixels
+        return swapped(decode_within_limits(name, encoded, flags, is_single=is_single, header=header))
+
+    if (stated := _size_of_jpeg(header)) is not None and max(stated) >= LARGE_JPEG_PX:
         height_px, width_px = stated
 
         def read(least: Size) -> Image:
             room = min(height_px // least[0], width_px // least[1])
             factor = max((each for each in REDUCED if each <= room), default=1)
-            image = whole() if factor == 1 else swapped(decode_within_limits(name, encoded, REDUCED[factor]))
+            image = decoded(REDUCED.get(factor, IN_COLOUR))
             if image.shape[:2] != (-(-height_px // factor), -(-width_px // factor)):
                 raise _OtherSizeError
             return image
 
         with suppress(_OtherSizeError):
             return [each.read(read, stated) for each in downscalers], stated
-    return [each(whole()) for each in downscalers], (whole().shape[0], whole().shape[1])
+    whole = decoded(IN_COLOUR)
+    return [each(whole) for each in downscalers], (whole.shape[0], whole.shape[1])
 
 
-def _size_of_jpeg(encoded: bytes) -> Size | None:
-    """Returns the upright height and width of a JPEG within the limits; None for any other file."""
-    if encoded.startswith(JPEG_MARK):
+def _size_of_jpeg(header: PIL.Image.Image | None) -> Size | None:
+    """Returns the upright height and width of a JPEG within the limits; None without a header."""
+    if header is not None:
         with suppress(Exception):  # of a header that cannot be read; the image itself may well be
-            (height_px, width_px), _ = stated_size(encoded[:HEADER_BYTES])
+            (height_px, width_px), _ = size_and_camera(header)
             if 0 < height_px * width_px <= max_pixels_here():
                 return height_px, width_px
     return None
-
-
-def read_downscaled_and_resized(
-    url: str, height_px: int, width_px: int
-) -> tuple[bytes, tuple[int, int], Image]:
-    """Reads a frame's file; returns it as a downscaled JPEG, its size, and resized to [3, height_px, width_px]."""
-    image = read_image(url)
-    resized, size = _resized(image, height_px, width_px)
-    return encode_downscaled(image), size, resized
-
-
-def _resized(image: Image, height_px: int, width_px: int) -> tuple[Image, tuple[int, int]]:
-    resized = resize_image(image, height_px, width_px).transpose(2, 0, 1)
-    return np.ascontiguousarray(resized), (image.shape[0], image.shape[1])
 
 
 def read_jpeg(url: str) -> tuple[bytes, tuple[int, int]]:
@@ -208,10 +215,11 @@ def decode_images(
     for url in urls:
         with suppress(UnitError) if skip_broken else nullcontext():
             if channels == 3:
-                frames[num_read], _ = read_image_at(url, height_px, width_px)
+                frames[num_read] = read_frame(url, height_px, width_px)[0].transpose(2, 0, 1)
             else:
                 own = read_original(url)
-                frames[num_read, :3], _ = _resized(in_srgb(own.pixels, own.profile), height_px, width_px)
+                colours = resize_image(in_srgb(own.pixels, own.profile), height_px, width_px)
+                frames[num_read, :3] = colours.transpose(2, 0, 1)
                 frames[num_read, 3] = (
                     255 if own.alpha is None else resize_image(own.alpha, height_px, width_px)
                 )

@@ -35,8 +35,6 @@ from gwm_model.image_io.value_range import Levels
 
 Frames = npt.NDArray[np.uint8]
 """Upright RGB frames, uint8 [T, 3, H, W]."""
-SizesPx = tuple[tuple[int, int], ...]
-"""The (height, width) pairs at which frames are wanted."""
 
 FROM_START = -(2**62)
 """A time stamp before any other."""
@@ -177,13 +175,13 @@ def decode_frames(
     levels: Sequence[Levels] = (),
     timed: bool,
     version: str = "",
-    sizes_px: SizesPx,
+    size_px: tuple[int, int],
     num_threads: int = 1,
     skip_broken: bool = False,
     keep_open: bool = False,
     channels: int = 3,
-) -> list[Frames]:
-    """Decodes the frames at the ascending timestamps `pts` once, and returns them upright at each of `sizes_px`.
+) -> Frames:
+    """Decodes the frames at the ascending timestamps `pts`, and returns them upright at `size_px`.
 
     The `seek_*` arguments and `checksums` give each frame's `SeekPoint`, and `tiff_frames` its pages in a TIFF stack.
     `levels` are those of the index. A fourth channel is alpha. Raises UnitError if the file's `version` has changed, or
@@ -192,16 +190,15 @@ def decode_frames(
     With `keep_open`, the next call continues where this one ended, until `close_video`. So a long video that is read in
     clips is decoded once, even if these overlap by a few frames.
     """
-    sizes = [np.empty((len(pts), channels, *size), dtype=np.uint8) for size in sizes_px]
+    frames = np.empty((len(pts), channels, *size_px), dtype=np.uint8)
     if not pts:
-        return sizes
-    frames = list(zip(*sizes, strict=True))
+        return frames
     counted = (column or repeat(None) for column in (seek_dts, seek_bytes, checksums))
     places = [*map(SeekPoint, pts, seek_pts, *counted)]
     following = [*seek_pts[1:], -math.inf if keep_open else math.inf]
     with errors_of(url), ExitStack() as cleanup:
         cleanup.callback(close_video)
-        video = _open_video(url, version, timed, num_threads, pts, sizes_px)
+        video = _open_video(url, version, timed, num_threads, pts, size_px)
         video.tiff_frames = dict(zip(pts, tiff_frames, strict=False))
         video.levels = levels
         missing = [i for i in range(len(pts)) if not video.read(places[i], frames[i], following[i])]
@@ -214,20 +211,18 @@ def decode_frames(
         )
         error.positions = missing
         raise error
-    return [np.delete(size, missing, axis=0) for size in sizes] if missing else sizes
-
-
-Sizes = Sequence[npt.NDArray[np.uint8]]
-"""One frame [3, H, W] at each of the requested sizes."""
+    return np.delete(frames, missing, axis=0) if missing else frames
 
 
 class _Video:
     """An open video file that is read forwards."""
 
-    def __init__(self, url: str, version: str, timed: bool, num_threads: int, sizes_px: SizesPx) -> None:
-        self.file, self.sizes_px = (url, version), sizes_px
-        self._passed, self._reformatters = FROM_START, [VideoReformatter() for _ in sizes_px]
-        self._held: dict[int, Sizes] = {}
+    def __init__(
+        self, url: str, version: str, timed: bool, num_threads: int, size_px: tuple[int, int]
+    ) -> None:
+        self.file, self.size_px = (url, version), size_px
+        self._passed, self._reformatter = FROM_START, VideoReformatter()
+        self._held: dict[int, npt.NDArray[np.uint8]] = {}
         self.tiff_frames: dict[int, Frame] = {}
         """For a TIFF stack, the pages of the frames that are read next, by their numbers."""
         self.levels: Sequence[Levels] = ()
@@ -246,16 +241,15 @@ class _Video:
         """Whether all these frames can be read without rewinding: each is still ahead, or cached."""
         return all(stamp > self._passed or stamp in self._held for stamp in pts)
 
-    def hold(self, pts: Sequence[int], frames: Sequence[Sizes], missing: Sequence[int]) -> None:
+    def hold(self, pts: Sequence[int], frames: Frames, missing: Sequence[int]) -> None:
         """Keeps copies of the last of these frames for the next clip."""
         last = set(range(max(0, len(pts) - HELD_FRAMES), len(pts))) - set(missing)
-        self._held = {pts[i]: [size.copy() for size in frames[i]] for i in last}
+        self._held = {pts[i]: frames[i].copy() for i in last}
 
-    def read(self, place: SeekPoint, frame: Sizes, next_seek_pts: float) -> bool:
-        """Decodes the frame at `place` into the arrays in `frame`, one per output size. Returns whether it exists."""
+    def read(self, place: SeekPoint, frame: npt.NDArray[np.uint8], next_seek_pts: float) -> bool:
+        """Decodes the frame at `place` into the array `frame`. Returns whether it exists."""
         if place.pts in self._held:
-            for size, held in zip(frame, self._held[place.pts], strict=True):
-                size[:] = held
+            frame[:] = self._held[place.pts]
             return True
         self._passed, url = place.pts, self.file[0]
         if isinstance(self._reader, Stack):
@@ -267,9 +261,8 @@ class _Video:
                 _resized.add(url)
         if decoded is None:
             return False
-        for size, reformatter in zip(frame, self._reformatters, strict=True):
-            channels, height_px, width_px = size.shape
-            size[:] = upright(decoded, channels, height_px, width_px, self.levels, reformatter)
+        channels, height_px, width_px = frame.shape
+        frame[:] = upright(decoded, channels, height_px, width_px, self.levels, self._reformatter)
         return True
 
     def close(self) -> None:
@@ -282,14 +275,14 @@ _resized: set[str] = set()
 
 
 def _open_video(
-    url: str, version: str, timed: bool, num_threads: int, pts: Sequence[int], sizes_px: SizesPx
+    url: str, version: str, timed: bool, num_threads: int, pts: Sequence[int], size_px: tuple[int, int]
 ) -> _Video:
     """The video that is still open, if it was not yet read past the frames at `pts`; otherwise a new one."""
     global _video
-    wanted = (url, version), sizes_px
-    if _video is None or (_video.file, _video.sizes_px) != wanted or not _video.has_all(pts):
+    wanted = (url, version), size_px
+    if _video is None or (_video.file, _video.size_px) != wanted or not _video.has_all(pts):
         close_video()
-        _video = _Video(url, version, timed, num_threads, sizes_px)
+        _video = _Video(url, version, timed, num_threads, size_px)
     return _video
 
 

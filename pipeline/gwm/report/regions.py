@@ -11,6 +11,7 @@ from gwm.common.errors import GwmError, UnitError
 from gwm.config import SegmentConfig
 from gwm.formats.model import Model
 from gwm.formats.rle import encode_mask
+from gwm.media.frames import channels_last
 from gwm.report.page import Sample
 from gwm_model.config import RefineConfig
 from gwm_model.images import anchor_positions, resize_map
@@ -37,14 +38,14 @@ def with_regions(samples: Sequence[Sample], model: Model, config: SegmentConfig)
 
 def _regions(sample: Sample, predictor: "VideoPredictor", config: SegmentConfig) -> list[bytes]:
     """Returns the RLE mask of each of a sample's regions; none if its mask was not merged."""
-    import torch  # a rerun that has nothing to do needs none
-
     is_still = sample.frame_index is None
     was_merged = predictor.merges_regions(still=True) if is_still else predictor.needs_anchors
     if sample.image is None or 0 in sample.size or not was_merged:
         return []
     (planes,) = sample.image.read(*predictor.inputs.for_image(*sample.size), config.decode)
-    decision = None if is_still else predictor.decide_by_anchors(torch.from_numpy(planes[None]))
-    (output,) = predictor.predict([np.ascontiguousarray(planes.transpose(1, 2, 0))], decision=decision)
+    image = channels_last(planes)
+    (output,) = predictor.predict(
+        [image], decision=None if is_still else predictor.decide_by_anchors([image])
+    )
     likeliest = np.argmax([resize_map(region, sample.size) for region in output.regions.numpy()], 0)
     return [encode_mask(likeliest == region) for region in range(len(output.regions))]

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain, islice
 from types import MappingProxyType
-from typing import TypeVar
+from typing import Literal, TypeVar
 
 import cv2
 import joblib
@@ -30,8 +30,9 @@ from gwm.training.order import batches_of_one_shape
 from gwm.training.pseudo_labels import Cues, PseudoLabels
 from gwm.training.sample_cache import CachedFrame, SampleCache, nameless_file
 from gwm.training.shapes import MAX_SHAPES, FrameShapes, ShardShapes, Size, content_to_keep
-from gwm_model.config import InferencePrecision, ObjectiveConfig
+from gwm_model.config import ObjectiveConfig
 from gwm_model.cores import one_thread_each
+from gwm_model.device_plan import Arithmetic
 from gwm_model.images import Image, batches_by_key
 from gwm_model.learning.labeller import prior_of, without_overlays
 from gwm_model.learning.motion_agreement import is_label_reliable
@@ -401,7 +402,7 @@ class BackbonePass:
     def __init__(self, segmenter: Segmenter, config: TrainConfig) -> None:
         self.segmenter = segmenter
         self.device = next(segmenter.parameters()).device
-        self.precision: InferencePrecision = config.precision
+        self.precision: Literal["auto"] | Arithmetic = config.precision
         if config.int8_features:
             self.precision = inference_precision(segmenter, self.device, config.precision)
 

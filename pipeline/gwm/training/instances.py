@@ -46,8 +46,8 @@ from gwm_model.detector.training import (
     object_patches,
     targets_of,
 )
+from gwm_model.device_plan import plan_for
 from gwm_model.images import anchor_positions, tile_zoom
-from gwm_model.inference.predictor import default_batch_size
 from gwm_model.networks.heads import joined
 from gwm_model.networks.precision import inference_precision
 from gwm_model.postprocessing.sam import Sam
@@ -138,7 +138,7 @@ class InstanceTraining:
         self._ending_round: int | None = None
         """The number of the round of SAM's labels that the next step ends."""
         precision = inference_precision(loader.segmenter, loader.device, config.precision)
-        self._extractor = FeatureExtractor(loader.segmenter, precision, default_batch_size(loader.device))
+        self._extractor = FeatureExtractor(loader.segmenter, precision, plan_for(loader.device).batch_images)
         # An extended training draws other frames, and so must not find these files.
         self._folder = storage.join(config.output, FOLDER, str(config.num_steps))
         self._labeller = self._make_labeller(loader, ranks.share)

@@ -14,7 +14,7 @@ from gwm.formats.validation import CORRECT_THEM, judged
 from gwm.training.batches import BatchLoader
 from gwm_model.cores import in_lists
 from gwm_model.images import anchor_positions
-from gwm_model.inference.object_finder import ObjectFinder
+from gwm_model.inference.region_merger import RegionMerger
 from gwm_model.learning.motion_agreement import is_label_reliable, motion_agreement
 from gwm_model.learning.training import TrainBatch
 from gwm_model.networks.segmenter import Segmenter
@@ -120,8 +120,8 @@ def regions_of(segmenter: Segmenter, batch: TrainBatch) -> tuple[Tensor, Tensor]
 
 def object_masks(segmenter: Segmenter, regions: Tensor, features: Tensor) -> Tensor:
     """Merges the regions of one video's frames into object masks [N, h, w], without postprocessing."""
-    finder = ObjectFinder(segmenter=segmenter)
-    return finder.probability_in_shot(regions, features, finder.decide(regions, features)) > 0.5
+    merger = RegionMerger(segmenter)
+    return merger.probability_in_shot(regions, features, merger.decide(regions, features)) > 0.5
 
 
 def summarised(scores: dict[str, float], *, is_residual: bool) -> dict[str, Any]:

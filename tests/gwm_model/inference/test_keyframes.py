@@ -15,6 +15,7 @@ from gwm_model.images import InputSize, digest_of
 from gwm_model.inference.keyframes import MIN_IOU, carried_outputs, predict_keyframes
 from gwm_model.inference.postprocess import Prediction, postprocess
 from gwm_model.inference.predictor import VideoPredictor
+from gwm_model.inference.video import predict_video
 from gwm_model.postprocessing import carrying
 from gwm_model.postprocessing.carrying import MAX_GAP_FRAMES, FrameMotion, Span
 from gwm_model.postprocessing.components import iou
@@ -61,15 +62,18 @@ def walk(num_frames: int = NUM_FRAMES, seed: int = 0, start_px: int = 50) -> np.
     return frames
 
 
+def motion_of(frames: np.ndarray) -> FrameMotion:
+    return FrameMotion.of(list(frames), range(len(frames)), RedThings.inputs)
+
+
 def segment(
     frames: np.ndarray, refine: RefineConfig = UNREFINED, within: np.ndarray | None = None
 ) -> tuple[list[Prediction], list[int]]:
     """Returns the prediction of each frame, and the frames that the network has seen."""
     network = RedThings()
-    resized = list(frames.transpose(0, 3, 1, 2))
     watched = [within] * len(frames)
-    motion = FrameMotion.of(resized, range(len(frames)))
-    of_keyframes = predict_keyframes(network, motion, list(frames), resized, watched)
+    motion = motion_of(frames)
+    of_keyframes = predict_keyframes(network, motion, list(frames), watched)
     assert len(network.seen) == len(of_keyframes)
     outputs = carried_outputs(motion, of_keyframes, list(frames), refine, watched)
     predictions = [
@@ -107,7 +111,8 @@ def test_few_keyframes_give_the_masks_of_smooth_motion(refine: RefineConfig) -> 
     assert len(seen) <= 5
     assert worst_iou(predictions, is_red(frames)) > 0.9
     for frame in seen:
-        (alone,) = RedThings(refine=refine).segment_frames([frames[frame]], SIZE_PX)
+        (output,) = predict_video(RedThings(refine=refine), [frames[frame]])
+        alone = postprocess(output, SIZE_PX, frames[frame], refine)
         assert np.array_equal(predictions[frame].probability, alone.probability)
 
 
@@ -139,7 +144,7 @@ def test_the_network_sees_more_frames_where_its_masks_disagree() -> None:
     for time in range(6, NUM_FRAMES):
         frames[time, 40:80, 100 - time : 140 - time] += np.array([5, 0, 0], np.uint8)
         frames[time, 40:80, 100 - time : 140 - time] -= np.array([0, 5, 0], np.uint8)
-    assert FrameMotion.of(list(frames.transpose(0, 3, 1, 2)), range(NUM_FRAMES)).keyframes == [0, 16]
+    assert motion_of(frames).keyframes == [0, 16]
     predictions, seen = segment(frames)
     assert {5, 6} <= set(seen)
     assert worst_iou(predictions, is_red(frames)) > 0.9
@@ -162,7 +167,7 @@ def test_masks_may_differ_in_a_limb_only_where_the_flow_is_right(colour_change: 
 def test_keyframes_lie_as_far_apart_as_they_can() -> None:
     frames = pan(2 * MAX_GAP_FRAMES)
     cv2.circle(frames[11], (150, 40), 5, RED, -1)
-    motion = FrameMotion.of(list(frames.transpose(0, 3, 1, 2)), range(len(frames)))
+    motion = motion_of(frames)
     assert motion.keyframes == [0, 11, 11 + MAX_GAP_FRAMES, len(frames) - 1]
 
 
@@ -188,12 +193,12 @@ def test_a_video_of_a_few_frames_has_a_mask_for_each(num_frames: int) -> None:
 
 @pytest.mark.parametrize("size_px", [(14, 56), (56, 14), (1, 1)])
 def test_tiny_frames_have_a_motion(size_px: tuple[int, int]) -> None:
-    assert FrameMotion.of([np.zeros((3, *size_px), np.uint8)] * 3, range(3)).keyframes == [0, 2]
+    assert motion_of(np.zeros((3, *size_px, 3), np.uint8)).keyframes == [0, 2]
 
 
 def test_sections_and_missing_frames_end_at_keyframes() -> None:
     positions = [60, 61, 62, 63, 64, 65, 66, 68, 69, 70]
-    motion = FrameMotion.of([pan(1)[0].transpose(2, 0, 1)] * len(positions), positions)
+    motion = FrameMotion.of([pan(1)[0]] * len(positions), positions, RedThings.inputs)
     assert [positions[index] for index in motion.keyframes] == [60, 63, 64, 66, 68, 70]
 
 

@@ -9,6 +9,7 @@ from gwm_model import ObjectFinder, choose_foreground, merge_regions
 from gwm_model.config import BackboneConfig, MergeConfig, RefineConfig, SegmenterConfig
 from gwm_model.images import anchor_positions, digest_of
 from gwm_model.inference.merge import merge_by_border
+from gwm_model.inference.region_merger import RegionMerger
 from gwm_model.networks.backbone import load_backbone
 from gwm_model.networks.heads import joined
 from gwm_model.networks.segmenter import Segmenter, build_segmenter
@@ -52,23 +53,33 @@ def test_regions_are_probabilities_and_do_not_depend_on_the_batch(unet: Segmente
     torch.testing.assert_close(ObjectFinder(segmenter=unet, batch_size=3).regions(batch)[0], regions)
 
 
+@pytest.mark.parametrize(
+    "error",
+    [
+        torch.OutOfMemoryError(),
+        RuntimeError("CUDA error: out of memory"),
+        RuntimeError("CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate(handle)`"),
+    ],
+)
 def test_a_device_without_memory_sees_fewer_images_at_once(
-    unet: Segmenter, monkeypatch: pytest.MonkeyPatch
+    error: Exception, unet: Segmenter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     finder, batch = ObjectFinder(segmenter=unet, batch_size=7), images(7)
-    see, tried = unet.forward_scale, list[int]()
+    see, tried = unet.forward_resized, list[int]()
     expected = finder.regions(batch)
 
     def see_two(some: torch.Tensor, *others: float, still: bool) -> tuple[torch.Tensor, list[torch.Tensor]]:
         tried.append(len(some))
         if len(some) > 2:
-            raise torch.OutOfMemoryError
+            raise error
         return see(some, *others, still=still)
 
-    monkeypatch.setattr(unet, "forward_scale", see_two)
+    monkeypatch.setattr(unet, "forward_resized", see_two)
     for found, wanted in zip(finder.regions(batch), expected, strict=True):
         torch.testing.assert_close(found, wanted)
     assert tried == [7, 3, 1, 2, 4, 2, 2]
+    outputs = finder.predict([*batch.permute(0, 2, 3, 1).contiguous().numpy()])
+    torch.testing.assert_close(torch.stack([output.regions for output in outputs]), expected[0])
 
 
 def test_images_are_seen_at_each_scale(unet: Segmenter) -> None:
@@ -100,7 +111,7 @@ def test_what_fills_the_whole_photograph_is_no_object(
     for share, expected in ((1.0, 0.0), (0.5, 0.5)):
         found = torch.zeros(1, 32, 48)
         found[:, :, : int(share * 48)] = 1.0
-        monkeypatch.setattr(ObjectFinder, "object_probability", lambda *_, found=found: found)
+        monkeypatch.setattr(RegionMerger, "object_probability", lambda *_, found=found: found)
         assert finder.find(picture).float().mean() == expected
         assert replace(finder, merge=MergeConfig(drop_full_masks=False)).find(picture).float().mean() == share
 
@@ -118,11 +129,14 @@ def test_images_keep_their_shapes(unet: Segmenter) -> None:
 def test_a_video_is_one_decision_and_images_are_many(unet: Segmenter) -> None:
     finder = ObjectFinder(segmenter=unet, batch_size=4)
     masks, features = torch.softmax(3 * torch.randn(6, 4, 10, 12), 1), torch.randn(6, 5, 5, 6)
-    decision = finder.decide(masks, features)
+    decision = finder.region_merger.decide(masks, features)
     video = decision.probability(masks, features)
     assert torch.equal(video, masks[:, decision.labels == decision.object_is].sum(1))
-    alone = finder.object_probability(masks, features)
-    decided = [finder.decide(masks[image : image + 1], features[image : image + 1]) for image in range(6)]
+    alone = finder.region_merger.object_probability(masks, features)
+    decided = [
+        finder.region_merger.decide(masks[image : image + 1], features[image : image + 1])
+        for image in range(6)
+    ]
     assert len({tuple(own.labels.tolist()) for own in decided}) > 1
     for image, own in enumerate(decided):
         assert torch.equal(alone[image], masks[image, own.labels == own.object_is].sum(0))
@@ -137,11 +151,13 @@ def test_stray_parts_are_dropped_by_a_pretrained_networks_features_alone(unet: S
     features[:, :, 3:9, 2:7] = (0.9 * water + 0.4 * other)[:, None, None]
     features[:, :, 3:9, 7:13] = swan[:, None, None]
     helped = ObjectFinder(segmenter=build_segmenter(SegmenterConfig(backbone=TINY_VIT)))
-    found = helped.decide(masks, features).probability(masks, features) > 0.5
+    found = helped.region_merger.decide(masks, features).probability(masks, features) > 0.5
     assert found[:, 3:9, 8:13].all()
     assert not found[:, :, :6].any()
     for finder in (ObjectFinder(segmenter=unet), replace(helped, merge=MergeConfig(drop_stray_parts=False))):
-        assert torch.equal(finder.decide(masks, features).probability(masks, features), masks[:, 1])
+        assert torch.equal(
+            finder.region_merger.decide(masks, features).probability(masks, features), masks[:, 1]
+        )
 
 
 def test_a_network_that_knows_motion_alone_merges_by_the_border(unet: Segmenter) -> None:
@@ -154,8 +170,10 @@ def test_a_network_that_knows_motion_alone_merges_by_the_border(unet: Segmenter)
     alone = ObjectFinder(segmenter=unet)
     helped = replace(alone, merger=load_backbone(TINY_VIT))
     for finder, wanted in ((alone, owner == 2), (helped, owner > 0)):
-        assert torch.equal(finder.decide(masks, features).probability(masks, features)[0] > 0.5, wanted)
-        assert torch.equal(finder.object_probability(masks, features)[0] > 0.5, wanted)
+        assert torch.equal(
+            finder.region_merger.decide(masks, features).probability(masks, features)[0] > 0.5, wanted
+        )
+        assert torch.equal(finder.region_merger.object_probability(masks, features)[0] > 0.5, wanted)
 
 
 def test_another_networks_features_are_of_enlarged_images(unet: Segmenter) -> None:
@@ -184,11 +202,11 @@ def test_known_photographs_do_not_pass_the_network_again(monkeypatch: pytest.Mon
     for guide in guides[:2]:
         batch = torch.from_numpy(finder.resize(guide, still=True))[None]
         with torch.no_grad():
-            said = segmenter.head.linear(joined(segmenter.features(segmenter.resize(batch))))
+            said = segmenter.head.linear(joined(segmenter.features(batch / 255)))
         known |= {digest_of(image.numpy()): logits for image, (logits,) in zip(batch, said, strict=True)}
-    passed, see = list[int](), segmenter.forward_scale
+    passed, see = list[int](), segmenter.forward_resized
     monkeypatch.setattr(
-        segmenter, "forward_scale", lambda some, *a, **b: passed.append(len(some)) or see(some, *a, **b)
+        segmenter, "forward_resized", lambda some, *a, **b: passed.append(len(some)) or see(some, *a, **b)
     )
     for found, wanted in zip(replace(finder, cached_logits=known).predict(guides), expected, strict=True):
         torch.testing.assert_close(found.probability, wanted.probability, atol=1e-5, rtol=0)

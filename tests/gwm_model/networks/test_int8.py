@@ -13,7 +13,7 @@ from torch import nn
 
 from gwm_model import load_object_finder
 from gwm_model.config import InferencePrecision, RefineConfig
-from gwm_model.images import encode_downscaled
+from gwm_model.images import downscaled
 from gwm_model.networks import int8_graph
 from gwm_model.networks.dinov2 import DinoV2, Size
 from gwm_model.networks.int8 import int8_products
@@ -101,8 +101,7 @@ def test_masks_are_near_float32_and_depend_on_neither_batch_nor_threads(
 ) -> None:
     paths = sorted((test_data / "ECSSD/images").iterdir())[2:5]  # an earlier one shows only a park
     images = [
-        encode_downscaled(cv2.resize(cv2.imread(str(path), cv2.IMREAD_COLOR_RGB), (400, 300)))
-        for path in paths
+        downscaled(cv2.resize(cv2.imread(str(path), cv2.IMREAD_COLOR_RGB), (400, 300))) for path in paths
     ]
     sizes = [(300, 400)] * 3
     finder = replace(load_object_finder(photo_model), precision="int8", batch_size=3)

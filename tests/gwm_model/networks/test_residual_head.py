@@ -8,7 +8,7 @@ import torch
 
 from gwm_model import load_segmenter
 from gwm_model.config import BackboneConfig, HeadSizes, OptimizerConfig, SegmenterConfig
-from gwm_model.inference.region_predictor import as_two_regions
+from gwm_model.inference.region_merger import as_two_regions
 from gwm_model.learning.pseudo_labels import MotionTargets, pseudo_label_loss
 from gwm_model.learning.training import make_optimizer
 from gwm_model.networks.appearance import unit_patches

@@ -1,9 +1,37 @@
 import cv2
 import numpy as np
 import pytest
+import torch
 
-from gwm_model.postprocessing.colour_cut import along_colours, without_specks
+from gwm_model.postprocessing import colour_cut
+from gwm_model.postprocessing.pieces import without_minor_pieces
+from gwm_model.postprocessing.upsampling import as_batch
 from tests.helpers.orange_object import picture_of
+
+
+def along_colours(probability: np.ndarray, picture: np.ndarray) -> np.ndarray:
+    return colour_cut.along_colours(torch.from_numpy(probability)[None, None], as_batch(picture))[
+        0, 0
+    ].numpy()
+
+
+def without_specks(mask: np.ndarray) -> np.ndarray:
+    plane = torch.from_numpy(mask)[None, None]
+    return without_minor_pieces(plane > 0, plane.float(), colour_cut.ALL_STEPS)[0, 0].numpy()
+
+
+def test_the_images_of_a_batch_are_cut_as_each_alone() -> None:
+    """Objects touch the upper and the lower border, where one image's pixels lie beside the next one's."""
+    masks = np.zeros((3, 60, 80), np.float32)
+    masks[0, 30:, 10:50] = masks[1, :20, 30:] = 1
+    blurred = np.stack([cv2.GaussianBlur(np.roll(mask, 3, 1), (0, 0), 6) for mask in masks])
+    pictures = [picture_of(mask > 0) for mask in masks]
+    together = colour_cut.along_colours(
+        torch.from_numpy(blurred)[:, None], torch.cat([*map(as_batch, pictures)])
+    )
+    for found, probability, picture in zip(together[:, 0].numpy(), blurred, pictures, strict=True):
+        assert np.array_equal(found > 0.5, along_colours(probability, picture) > 0.5)
+    assert (together[:2] > 0.5).any((1, 2, 3)).all()
 
 
 @pytest.mark.parametrize("size", [(240, 320), (600, 800)])

@@ -9,12 +9,16 @@ import torch
 
 from gwm.extras.evaluate.metrics import boundary_f
 from gwm_model.config import RefineConfig, SegmenterConfig
-from gwm_model.detector.interface import NetworkOutput
+from gwm_model.images import interpolate_map
+from gwm_model.inference.network import Batch, MaskNetwork
 from gwm_model.inference.object_finder import ObjectFinder
+from gwm_model.inference.parts import Part
+from gwm_model.inference.region_merger import RegionMerger
 from gwm_model.networks.segmenter import Segmenter, general_segmenter
 from gwm_model.postprocessing.components import iou
-from gwm_model.postprocessing.decoder import decoded, load_decoder
+from gwm_model.postprocessing.decoder import enlarged, load_decoder
 from gwm_model.postprocessing.pieces import component_labels, without_minor_pieces
+from gwm_model.transfer import upload
 from tests.helpers.orange_object import picture_of
 from tests.helpers.pretended_gpu import pretended_gpu
 
@@ -27,9 +31,24 @@ def given(mask, probability):
     return picture_of(mask).transpose(2, 0, 1), torch.from_numpy(coarse)
 
 
+def unet():
+    return Segmenter(SegmenterConfig(architecture="unet", hidden_channels=8))
+
+
+def refined(image, grids, config=DECODER):
+    """Refines an image's probabilities on these grids, as one batch on their device."""
+    device = grids[0].device
+    network = MaskNetwork(
+        merger=RegionMerger(unet()), refiner=load_decoder(device, torch.float32), refine=config
+    )
+    images = upload([image] * len(grids), device) / 255
+    parts = [Part(np.array([row]), grid[None]) for row, grid in enumerate(grids)]
+    return network.refined(parts[::-1], Batch(images, images))
+
+
 def mask_of(mask, probability, config=DECODER):
     image, coarse = given(mask, probability)
-    return decoded([image], [coarse], config, 1)[0].numpy() > 0.5
+    return refined(image, [coarse], config)[0].numpy() > 0.5
 
 
 def disc(height, width):
@@ -51,10 +70,11 @@ def test_probabilities_on_different_grids_share_a_pass_of_the_network():
     with load_decoder(coarse.device, torch.float32).network.register_forward_hook(
         lambda *given: passes.append(len(given[2]))
     ):
-        together = decoded([image] * 3, grids, DECODER, 3)
+        together = refined(image, grids)
     assert passes == [3]
     for found, grid in zip(together, grids, strict=True):
-        alone = load_decoder()(torch.from_numpy(image)[None], grid[None], DECODER)[0]
+        images = torch.from_numpy(image.copy())[None] / 255
+        alone = load_decoder()(images, grid[None], enlarged(images, grid[None]), DECODER)[0]
         torch.testing.assert_close(found, alone, atol=1e-3, rtol=0)
 
 
@@ -98,14 +118,12 @@ def test_a_large_object_outside_the_region_makes_no_speck_of_one_inside(monkeypa
     mask, within = np.zeros((2, 168, 252), bool)
     mask[8:160, 8:160] = mask[80:92, 220:232] = within[:, 210:] = True
     image, coarse = given(mask, mask)
-    output = NetworkOutput(torch.empty(0), torch.empty(0), coarse)
-    monkeypatch.setattr(
-        ObjectFinder, "_predict_coarse", lambda _, resized, *__, **___: [output] * len(resized)
-    )
-    finder = ObjectFinder(segmenter=Segmenter(SegmenterConfig(architecture="unet", hidden_channels=8)))
-    everywhere, inside = (
-        finder.predict([], [image], within=[each])[0].probability for each in (None, within)
-    )
+    monkeypatch.setattr(MaskNetwork, "coarse", lambda *_: coarse.expand(2, -1, -1))
+    refine = replace(DECODER, crop_refinement=False, remove_bars=False)
+    config = SegmenterConfig(architecture="unet", hidden_channels=8, height_px=168, width_px=252)
+    finder = ObjectFinder(segmenter=Segmenter(config), refine=refine)
+    outputs = finder.predict([image.transpose(1, 2, 0)] * 2, within=[None, within])
+    everywhere, inside = (interpolate_map(output.probability.numpy(), mask.shape) for output in outputs)
     assert everywhere[86, 226] < 0.5 < inside[86, 226]
 
 
@@ -118,19 +136,19 @@ def test_components_are_those_of_opencv():
         assert len(pairs) == len({*labels[mask.ravel()]}) == count - 1
 
 
-def test_a_gpu_takes_batches_of_mixed_shapes_without_waiting():
-    images, coarse = zip(
-        *(given(*disc(*size)) for size in [(56, 84), (84, 56), (56, 84), (16, 16)]), strict=True
-    )
-    expected = decoded(images, coarse, DECODER, 1)
+def test_a_gpu_takes_a_batch_of_mixed_grids_without_waiting():
+    mask, blurred = disc(56, 84)
+    image, coarse = given(mask, blurred)
+    grids = [coarse, torch.from_numpy(blurred), coarse.flip(1)]
+    expected = refined(image, grids)
     with pretended_gpu() as waits:
-        there = [each.to("cuda") for each in coarse]
+        there = [each.to("cuda") for each in grids]
         load_decoder(there[0].device, torch.float32)
         waits.clear()
-        found = decoded(images, there, DECODER, 64)
-        assert all(each.is_cuda for each in found)
-        assert sum(waits.values()) == 3, "one upload for each shape"
-        found = [each.cpu() for each in found]
+        found = refined(image, there)
+        assert found.is_cuda
+        assert not waits
+        found = found.cpu()
     torch.testing.assert_close(found, expected, rtol=0, atol=1e-2)
 
 

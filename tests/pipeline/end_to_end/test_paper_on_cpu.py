@@ -95,13 +95,13 @@ def test_the_model_knows_its_background_and_one_of_an_earlier_version_does_witho
     features = torch.eye(128)[:8].T.reshape(1, 128, 8, 1).expand(-1, -1, -1, 8)
     segmenter.usual_border = (0, 0, 0, 1)
     segmenter.save_pretrained(tmp_path)
-    labels, object_is = load_object_finder(tmp_path).sides(masks, features)
+    labels, object_is = load_object_finder(tmp_path).region_merger.sides(masks, features)
     assert labels[0, 3] != object_is
 
     description = json.loads((tmp_path / CONFIG_FILE).read_text())
     del description["usual_border"]
     (tmp_path / CONFIG_FILE).write_text(json.dumps(description))
-    labels, object_is = load_object_finder(tmp_path).sides(masks, features)
+    labels, object_is = load_object_finder(tmp_path).region_merger.sides(masks, features)
     assert labels[0, 0] != object_is  # the uppermost
 
     (tmp_path / CONFIG_FILE).write_text(json.dumps(description | {"usual_border": [1]}))

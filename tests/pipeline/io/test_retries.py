@@ -189,7 +189,7 @@ def test_a_video_that_its_storage_refuses_is_not_called_broken(
         refuse=lambda method, _: (403, "AccessDenied") if method == "GET" and next(reads) > 5 else None
     )
     with through(refuse), pytest.raises(UnitError, match=f"access denied to {url}"):
-        decode_frames(url, frames.pts, seek_pts=frames.seek_pts, timed=True, sizes_px=((48, 64),))
+        decode_frames(url, frames.pts, seek_pts=frames.seek_pts, timed=True, size_px=(48, 64))
     assert next(reads) > 6
 
 

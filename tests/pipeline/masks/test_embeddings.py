@@ -19,8 +19,9 @@ import gwm
 from gwm.common import torch_setup
 from gwm.common.placement import SegmentPlacement, StagePlacement
 from gwm.extras.demo.scenes import write_video
+from gwm.formats.masks import mask_columns
 from gwm.formats.rle import cell_coverage, encode_mask
-from gwm.masks import inference
+from gwm.masks import mask_rows
 from gwm.masks.job import stages_of
 from gwm.masks.load_chunk import LoadChunk
 from gwm.masks.segment_images import SegmentImages
@@ -83,7 +84,10 @@ def store_mask(monkeypatch: pytest.MonkeyPatch, rows: slice, columns: slice) -> 
         mask[rows, columns] = True
         return Prediction(mask, 1.0)
 
-    monkeypatch.setattr(inference, "postprocess", postprocess)
+    monkeypatch.setattr(mask_rows, "postprocess", postprocess)
+    monkeypatch.setattr(
+        mask_rows, "run_columns", lambda runs, _: mask_columns(postprocess(None, runs.size_px))
+    )
 
 
 @pytest.mark.parametrize("size_px", [(36, 60), (17, 23), (2, 3)])

@@ -23,7 +23,8 @@ from gwm.formats.model import Model
 from gwm.formats.objects import with_objects
 from gwm.formats.record import read_record
 from gwm.inputs.kinds import Source
-from gwm.masks import inference, load_chunk
+from gwm.masks import load_chunk
+from gwm.masks import mask_rows as rows_of_masks
 from gwm.media.frames import probed_frames
 from gwm.resume.verify import verify
 from gwm_model import Prediction, save_segmenter
@@ -76,7 +77,7 @@ def segment(model: Path, tmp_path: Path, without_ray: None, monkeypatch: pytest.
     frames[:, 52:62, 40:50, 1] = frames[3, 60:80, 110:130, 2] = 255
     (tmp_path / "in").mkdir()
     write_video(tmp_path / "in/clip.mp4", frames)
-    monkeypatch.setattr(inference, "postprocess", coloured_objects)
+    monkeypatch.setattr(rows_of_masks, "postprocess", coloured_objects)
     monkeypatch.setattr("gwm.extras.recordings.check.check_videos", lambda *_: None)
 
     def run(*words: str) -> list[MaskRow]:
@@ -194,8 +195,8 @@ def test_a_crowd_is_tracked_and_drawn_and_every_run_says_that_it_reached_the_lim
 ) -> None:
     crowd = [Instance(np.ones((2, 2), np.bool_), 3 * (n % 48), 3 * (n // 48), 0.5) for n in range(1100)]
     found = Prediction(np.zeros(SIZE, np.bool_), 0.0, instances=crowd)
-    monkeypatch.setattr(inference, "postprocess", lambda *_, **__: found)
-    monkeypatch.setattr(inference, "MAX_OBJECTS", len(crowd))
+    monkeypatch.setattr(rows_of_masks, "postprocess", lambda *_, **__: found)
+    monkeypatch.setattr(rows_of_masks, "MAX_OBJECTS", len(crowd))
     for _ in range(2):
         rows = segment("write_files=true", "report.num_samples=2")
         said = capsys.readouterr()

@@ -45,14 +45,14 @@ def test_photographs_are_loaded_at_the_size_that_their_masks_need(method, shapes
 
 
 def test_frames_keep_their_shape_and_shrink_by_an_area_average(segment_stages, tmp_path):
-    """An upright folder of frames, for a network that was configured for 32 x 48."""
-    pictures = np.random.default_rng(0).integers(0, 255, (1, 96, 64, 3), np.uint8).repeat(3, 0)
+    """An upright folder of frames, twice as large as they are kept."""
+    pictures = np.random.default_rng(0).integers(0, 255, (1, 1708, 64, 3), np.uint8).repeat(3, 0)
     (tmp_path / "videos" / "v").mkdir(parents=True)
     for number, picture in enumerate(pictures):
         cv2.imwrite(str(tmp_path / "videos" / "v" / f"{number:05d}.png"), picture)
     (loaded,) = loaded_chunks(segment_stages, segment_stages.config())
-    blocks = pictures[..., ::-1].reshape(3, 48, 2, 32, 2, 3).mean((2, 4))
-    assert np.abs(loaded.images.transpose(0, 2, 3, 1) - blocks).max() <= 0.75
+    blocks = pictures[..., ::-1].reshape(3, 854, 2, 32, 2, 3).mean((2, 4))
+    assert np.abs(np.stack(loaded.pictures) - blocks).max() <= 0.75
 
 
 def test_a_bad_image_is_one_error_and_the_others_are_loaded(segment_stages, tmp_path):
@@ -98,8 +98,8 @@ def test_convention_masks_have_the_displayed_size_after_exif_rotation(tmp_path, 
 def test_a_videos_chunks_hold_its_frames_and_the_same_anchors(segment_stages, make_video):
     make_video("v.mp4", num_frames=20, height_px=32, width_px=48)
     chunks = loaded_chunks(segment_stages, segment_stages.config(anchor_frames=5))
-    frames = np.concatenate([loaded.images for loaded in chunks])
-    assert frames.shape == (20, 3, 32, 48)
+    frames = np.concatenate([loaded.pictures for loaded in chunks])
+    assert frames.shape == (20, 32, 48, 3)
     for loaded in chunks:
         assert (loaded.anchors == frames[[2, 6, 10, 14, 18]]).all()
         assert set(loaded.sizes_px) == {(32, 48)}

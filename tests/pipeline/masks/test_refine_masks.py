@@ -15,12 +15,10 @@ from gwm.masks.chunks import MaskedChunk, PredictedChunk
 from gwm.masks.job import stages_of
 from gwm.masks.load_chunk import LoadChunk
 from gwm.masks.segment_images import RefineMasks, SegmentImages
-from gwm.masks.sparse_maps import SparseMap
 from gwm_model import ObjectFinder, load_segmenter, read_image
 from gwm_model.config import RefineConfig
 from gwm_model.detector.interface import NetworkOutput
 from gwm_model.images import decode_image
-from gwm_model.inference.postprocess import postprocess
 from tests.helpers.pretended_gpu import pretended_gpu
 from tests.helpers.stages import pass_stages
 
@@ -74,7 +72,6 @@ def test_a_gpu_worker_leaves_postprocessing_to_a_cpu_stage(
         network.load("cuda", 1)
         chunks = [made for chunk in chunks for made in network(chunk)]
     assert [*map(type, chunks)] == [PredictedChunk] * 2
-    assert sum(count for line, count in waits.items() if line.startswith("transfer.py")) == 3 * len(chunks)
     assert not [line for line in waits if line.startswith(("crop_refinement.py", "postprocess.py"))]
     assert [chunk.masks for chunk in pass_stages([refine], pickle.loads(pickle.dumps(chunks)))] == expected
 
@@ -113,25 +110,17 @@ def test_postprocessing_gets_no_pixels_that_it_does_not_read(
     config = segment_stages.config(refine=RefineConfig(method=method), write_segments=write_segments)
     sent, masks = beside_a_gpu(segment_stages, config)
     assert not sent.loaded.pictures
-    assert bool(sent.regions.sparse_probability) == (method == "decoder")
     assert masks == segment_stages.pass_on(config, LoadChunk, SegmentImages)[0].masks
 
 
-@pytest.mark.parametrize("size_px", [(540, 960), (120, 213), (50, 70)])
-def test_a_sparse_map_is_small_and_gives_the_same_mask_and_quality(size_px):
-    noise = cv2.resize(
-        np.random.default_rng(0).normal(size=(3, 5)), (213, 120), interpolation=cv2.INTER_CUBIC
-    )
-    probability = torch.from_numpy(noise * 20).float().sigmoid()
-    sparse = SparseMap.of(probability.numpy())
-    assert len(pickle.dumps(sparse)) < probability.nbytes / 2
-    whole, unpacked = (
-        postprocess(NetworkOutput(each[None], None, each, is_refined=True), size_px, None, RefineConfig())
-        for each in (probability, torch.from_numpy(sparse.dense()))
-    )
-    assert 0 < whole.mask.mean() < 1
-    assert np.array_equal(whole.mask, unpacked.mask)
-    assert whole.quality == unpacked.quality
+def test_an_output_is_sent_without_the_rest_of_its_batch():
+    batch = torch.rand(16, 40, 60)
+    output = NetworkOutput(batch[3:4], None, batch[3], object_score=batch[0, 0, 0])
+    sent = pickle.dumps(output)
+    assert len(sent) < 3 * batch[3].nbytes
+    arrived = pickle.loads(sent)
+    assert torch.equal(arrived.probability, batch[3])
+    assert arrived.object_score == batch[0, 0, 0]
 
 
 @pytest.mark.parametrize("shape", [(1, 1), (5, 7), (40, 3)])

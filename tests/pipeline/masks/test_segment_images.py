@@ -7,11 +7,11 @@ import torch
 
 from gwm.config import SegmentConfig
 from gwm.formats.rle import decode_mask, encode_mask
-from gwm.masks.inference import object_masks
 from gwm.masks.load_chunk import LoadChunk
+from gwm.masks.mask_rows import object_masks
 from gwm.masks.segment_images import SegmentImages
 from gwm.resume.units import Failure
-from gwm_model import ObjectFinder, load_segmenter, read_image
+from gwm_model import ObjectFinder, Segmenter, load_segmenter, read_image
 from gwm_model.config import RefineConfig
 from gwm_model.detector.interface import NetworkOutput
 from gwm_model.inference.postprocess import quality_of
@@ -91,7 +91,13 @@ def test_a_network_that_returns_nonsense_fails_the_unit(segment_stages, tmp_path
     (chunk,) = segment_stages.pass_on(config, LoadChunk)
     stage = SegmentImages(segment_stages.job(config))
     stage.load("cpu", 1)
-    monkeypatch.setattr(torch, "isfinite", lambda logits: torch.zeros(()))
+    forward = Segmenter.forward_resized
+
+    def nonsense(*args, **options):
+        logits, maps = forward(*args, **options)
+        return logits * torch.nan, maps
+
+    monkeypatch.setattr(Segmenter, "forward_resized", nonsense)
     (failed,) = stage(chunk)
     assert isinstance(failed, Failure)
     assert failed.reason == "the segmenter returned values that are not finite"

@@ -89,16 +89,16 @@ def test_a_chunk_decodes_its_own_frames_only(
     stages: StagesOfSegment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = stages.config(chunk_images=4)
-    chunks, decode, decoded = stages.plan(config), FrameList.decode, []
+    chunks, decode, decoded = stages.plan(config), FrameList.read, []
 
     def counted(files: FrameList, *args: Any, **kwargs: Any) -> Any:
         decoded.append(len(files))
         return decode(files, *args, **kwargs)
 
-    monkeypatch.setattr(FrameList, "decode", counted)
+    monkeypatch.setattr(FrameList, "read", counted)
     (last,) = stages.pass_on(config, LoadChunk, planned=chunks[2:])
     assert decoded == [2]
-    assert last.loaded.anchors is None
+    assert not last.loaded.anchors
 
 
 @pytest.mark.parametrize("write_objects", [False, True])
@@ -206,10 +206,10 @@ def test_options_that_need_each_frames_own_output_get_every_frame(
     slow_pan: StagesOfSegment, option: dict[str, Any]
 ) -> None:
     (chunk,) = slow_pan.pass_on(slow_pan.config(chunk_images=64, **option), LoadChunk)
-    assert list(chunk.loaded.for_network) == [*range(len(SLOW_PAN))]
+    assert (len(chunk.loaded.pictures), chunk.loaded.motion) == (len(SLOW_PAN), None)
 
 
-def test_beside_a_gpu_cpu_workers_choose_the_keyframes_and_carry_their_masks(
+def test_an_output_with_keyframes_keeps_them_on_a_gpu(
     slow_pan: StagesOfSegment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = slow_pan.config(chunk_images=64, precision="float32", batch_size=1, refine=RefineConfig())
@@ -222,6 +222,6 @@ def test_beside_a_gpu_cpu_workers_choose_the_keyframes_and_carry_their_masks(
     with pretended_gpu():
         network.load("cuda", 1)
         (predicted,) = network(pickle.loads(pickle.dumps(loaded)))
-    assert len(predicted.regions.probabilities()) < len(SLOW_PAN)
+    assert len(loaded.loaded.motion.keyframes) < len(SLOW_PAN)
     (found,) = pass_stages([refine], [pickle.loads(pickle.dumps(predicted))])
     assert found.masks == expected.masks

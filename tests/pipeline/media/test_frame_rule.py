@@ -102,7 +102,7 @@ def test_each_unit_has_the_frames_of_a_plain_decode(fault, seed, stages, segment
         check(chunk.frame_index, own.read(32, 64, config.decode))
     loader = load_chunk.LoadChunk(job)
     for chunk in chunks:
-        check(chunk.frame_index, next(loader(chunk)).loaded.images)
+        check(chunk.frame_index, [frame.transpose(2, 0, 1) for frame in next(loader(chunk)).loaded.pictures])
 
     size = {"height_px": 32, "width_px": 64}
     flow = stages.config(

@@ -19,9 +19,9 @@ def test_frames_of_a_video_file(make_video):
     some = frames.pick([2, 3, 19])
     assert (len(frames), len(some)) == (20, 3)
     assert pickle.loads(pickle.dumps(some)) == some
-    sizes_px = ((33, 47), (16, 24))
-    whole, small = decode_frames(
-        source.url, frames.pts, seek_pts=frames.seek_pts, timed=True, sizes_px=sizes_px
+    whole, small = (
+        decode_frames(source.url, frames.pts, seek_pts=frames.seek_pts, timed=True, size_px=size_px)
+        for size_px in ((33, 47), (16, 24))
     )
     assert np.array_equal(some.read(33, 47, LIMITS), whole[[2, 3, 19]])
     assert np.array_equal(some.read(16, 24, LIMITS), small[[2, 3, 19]])

@@ -56,21 +56,21 @@ def each_run_elsewhere(stage, job, units):
 def test_hardly_any_frame_is_decoded_twice(
     make_video, stages, segment_stages, counted, num_frames, keyframe_every
 ):
-    """Whatever the distance of its keyframes: masks, the pictures that guide them and anchors, and likewise flow."""
+    """Whatever the distance of its keyframes: masks and their anchors, and likewise flow."""
     x264 = {"x264-params": "scenecut=0", "preset": "ultrafast"}
     path = make_video(num_frames=num_frames, keyframe_every=keyframe_every, b_frames=0, options=x264)
     config = segment_stages.config(chunk_images=64, refine=RefineConfig())
     job = segment_stages.job(config)
-    size_px = job.model.inputs.size
     images, anchors = [], dict[int, list]()
     for unit in each_run_elsewhere(LoadChunk, job, segment_stages.plan(config)):
         chunk, loaded = unit.chunk, unit.loaded
-        assert len(loaded.pictures) == len(loaded.images) == len(chunk.frame_index)
-        images.append(loaded.images)
-        anchors.setdefault(chunk.window_start, []).append(loaded.anchors)
+        assert len(loaded.pictures) == len(chunk.frame_index)
+        images.append(np.transpose(loaded.pictures, (0, 3, 1, 2)))
+        anchors.setdefault(chunk.window_start, []).append(np.transpose(loaded.anchors, (0, 3, 1, 2)))
     assert num_frames <= counted["frames"] <= MOST * num_frames
 
     counted["frames"] = 0
+    size_px = images[0].shape[2:]
     config = stages.config(decode={"clip_frames": 32, "height_px": size_px[0], "width_px": size_px[1]})
     clips = list(each_run_elsewhere(DecodeClip, stages.job(config), stages.plan(config)))
     assert num_frames <= counted["frames"] <= MOST * num_frames

@@ -50,8 +50,7 @@ def decoded(
     frames = all_frames(source, index or probe(source)).pick(positions)
     columns = ("seek_pts", "seek_dts", "seek_bytes", "checksums", "timed")
     where = {name: getattr(frames, name) for name in columns} | options
-    (found,) = decode_frames(str(path), frames.pts, sizes_px=(size,), **where)
-    return found
+    return decode_frames(str(path), frames.pts, size_px=size, **where)
 
 
 def count_decoded(monkeypatch: pytest.MonkeyPatch) -> list[int]:
@@ -358,7 +357,7 @@ from gwm.inputs.sources import Source
 from gwm.media.video import FROM_START, decode_frames, probe
 for path in sys.argv[1:]:
     index = probe(Source(url=path, name="v", kind="video"))
-    decode_frames(path, index.pts[-4:].tolist(), seek_pts=[FROM_START] * 4, timed=True, sizes_px=((240, 320),))
+    decode_frames(path, index.pts[-4:].tolist(), seek_pts=[FROM_START] * 4, timed=True, size_px=(240, 320))
     print(re.search(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())[1])
 """
     paths = [make_video(f"{count}.mp4", num_frames=count, height_px=240, width_px=320) for count in (50, 350)]

@@ -25,9 +25,11 @@ from gwm.masks.plan_chunks import window_spans
 from gwm.media.images import Mask
 from gwm.report.page import Sample
 from gwm_model.detector.interface import ModelOutput, NetworkOutput
+from gwm_model.images import downscaled_size
 from gwm_model.inference.merge import bipartitions
 from gwm_model.inference.postprocess import Prediction, postprocess
-from gwm_model.inference.predictor import Predictor, VideoPredictor
+from gwm_model.inference.predictor import Features, Predictor, VideoPredictor
+from gwm_model.inference.video import decide_shots, predict_video
 from gwm_model.inference.video_decision import VideoDecision
 
 FRAMES_AT_ONCE = 8
@@ -96,20 +98,22 @@ class ModelScorer:
         """Yields each frame's prediction, ground truth and scores. Raises UnitError if a frame cannot be read."""
         score = mask_scores if unit.is_video else image_scores
         positions, finder = list(unit.frame_index), self._finder
-        for part, decision in self._batches(unit):
+        is_video = unit.is_video and not self._frames_as_stills
+        decisions = self._decisions(unit) if is_video and finder.needs_anchors else []
+        features: Features = "compared" if with_regions else "none"
+        for part in _slices(len(positions), max(FRAMES_AT_ONCE, finder.batch_size)):
             truths = [read_truth(url, self._config.decode) for url in unit.truth_urls[part]]
             loaded = self._load(unit, positions[part], truths[0][0])
             outputs: Sequence[ModelOutput]
             if self._video_finder is None:
                 outputs = finder.predict(loaded.pictures)
-            else:
-                outputs = self._video_finder.predict(
-                    loaded.pictures,
-                    loaded.frames or None,
-                    decision=decision,
-                    flow=self._flow(unit, positions[part]) if unit.is_video else None,
-                    features="compared" if with_regions else "none",
+            elif is_video:
+                flow = self._flow(unit, positions[part])
+                outputs = predict_video(
+                    self._video_finder, loaded.frames, decisions=decisions[part], flow=flow, features=features
                 )
+            else:
+                outputs = self._video_finder.predict(loaded.pictures, features=features)
             for output, image, (truth, void) in zip(outputs, loaded.pictures, truths, strict=True):
                 prediction = postprocess(
                     output,
@@ -134,28 +138,17 @@ class ModelScorer:
         uses_flow = self._config.refine.use_flow
         return read_video_flow(str(self._config.flow), unit.sequence, positions) if uses_flow else None
 
-    def _batches(self, unit: FramesToScore) -> Iterator[tuple[slice, VideoDecision | None]]:
-        """Yields a slice for each batch of frames to score, with the batch's decision on which regions are the object.
-
-        The decision is None for single images, and for frames that are taken as such.
-        """
-        positions, size = unit.frame_index, max(FRAMES_AT_ONCE, self._finder.batch_size)
-        is_video = unit.is_video and not self._frames_as_stills
-        if not (is_video and self._video_finder and self._finder.needs_anchors):
-            of_all = VideoDecision.second_region(self._finder.device) if is_video else None
-            yield from ((part, of_all) for part in _slices(0, len(positions), size))
-            return
+    def _decisions(self, unit: FramesToScore) -> list[VideoDecision]:
+        """Returns for each frame to score which regions are the object in its shot, as `gwm segment` decides it."""
+        finder = cast("VideoPredictor", self._finder)
         truth, _ = read_truth(unit.truth_urls[0], self._config.decode)
-        input_px = self._finder.inputs.for_image(*truth.shape)
+        decisions = []
         for first, last in window_spans(len(unit.images), SegmentConfig(images="", output="")):
-            if not any(first <= position < last for position in positions):
-                continue
-            window = torch.from_numpy(
-                unit.images.pick(range(first, last)).read(*input_px, self._config.decode)
-            )
-            for shot, decision in self._video_finder.decide_shots(window, self._config.anchor_frames):
-                start, stop = np.searchsorted(positions, [first + shot.start, first + shot.stop]).tolist()
-                yield from ((part, decision) for part in _slices(start, stop, size))
+            if scored := [position - first for position in unit.frame_index if first <= position < last]:
+                window = self._load(unit, range(first, last), truth)
+                by_frame = decide_shots(finder, window.frames, self._config.anchor_frames)
+                decisions += [by_frame[index] for index in scored]
+        return decisions
 
     def _load(self, unit: FramesToScore, positions: Sequence[int], truth: Mask) -> LoadedImages:
         """Reads images as `gwm segment` does, and raises UnitError if one fails.
@@ -166,7 +159,7 @@ class ModelScorer:
         if self._frames_as_stills:
             loaded = load_frames_as_stills(files, truth.shape, limits, self._finder.downscaler)
         elif unit.is_video or files.kind != "files":
-            loaded = load_frames(files, truth.shape, self._finder.inputs, limits)
+            loaded = load_frames(files, truth.shape, downscaled_size(*truth.shape), limits)
         else:
             loaded = load_stills(files, limits, self._finder.downscaler)
         if error := next(filter(None, loaded.errors), None):
@@ -174,8 +167,8 @@ class ModelScorer:
         return loaded
 
 
-def _slices(start: int, stop: int, size: int) -> Iterator[slice]:
-    return (slice(first, min(first + size, stop)) for first in range(start, stop, size))
+def _slices(stop: int, size: int) -> Iterator[slice]:
+    return (slice(first, min(first + size, stop)) for first in range(0, stop, size))
 
 
 def protocol_scores(

@@ -133,7 +133,7 @@ def draw_small_part(
     if chunk.look is None:
         return {}
     url = part_url(output, chunk.source, chunk.unit, rows, small_size(chunk.height_px, chunk.width_px))
-    part = encode_part(map(channels_last, loaded.frames), loaded.readable(rows), chunk.look)
+    part = encode_part(loaded.frames, loaded.readable(rows), chunk.look)
     return {url: part} if part else {}
 
 

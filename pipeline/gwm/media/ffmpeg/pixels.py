@@ -32,8 +32,7 @@ FULL_CHROMA = Interpolation.FULL_CHR_H_INT | Interpolation.FULL_CHR_H_INP
 EXACT = Interpolation.ACCURATE_RND | Interpolation.BITEXACT | FULL_CHROMA
 """Scaler flags that give identical pixels on every CPU, closer to a true area average than the default."""
 SAME_AS_PLANES = ("yuv420p", "yuvj420p", "yuv422p", "yuvj422p", "yuv444p", "yuvj444p", "yuv420p10le")
-"""Unless they are resized, frames in these formats get the same values in planar RGB as in packed RGB, for which FFmpeg
-takes over three times as long."""
+"""Frames in these formats get the same values in planar RGB as in packed RGB, for which FFmpeg takes longer."""
 WITH_ALPHA = {"vp8": "libvpx", "vp9": "libvpx-vp9"}
 """The decoders to use for WebM with transparency, which FFmpeg's built-in decoders ignore."""
 COMB_STEPS, LEAST_COMB_STEP = 6, 10
@@ -161,7 +160,7 @@ def upright(
     kernel = Interpolation.AREA if shrinks else Interpolation.BICUBIC  # at equal size, chroma still grows
     if channels == 4 or has_alpha:
         pixel_format = "rgba"
-    elif (height, width) == (frame.height, frame.width) and frame.format.name in SAME_AS_PLANES:
+    elif frame.format.name in SAME_AS_PLANES:
         pixel_format = "gbrp"
     else:
         pixel_format = "rgb24"

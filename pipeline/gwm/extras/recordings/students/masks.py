@@ -1,7 +1,7 @@
 """Turns the probabilities of a per-camera network into masks, by a shortcut that keeps up with so small a network."""
 
 import math
-from typing import Any
+from typing import Any, cast
 
 import cv2
 import numpy as np
@@ -12,6 +12,7 @@ from gwm.masks.chunks import PredictedChunk, rows_of, watched_regions
 from gwm.media.images import Mask
 from gwm.roi import RegionsOfInterest
 from gwm_model.cores import on_all_cores
+from gwm_model.detector.interface import NetworkOutput
 from gwm_model.inference.postprocess import quality_of
 
 
@@ -20,9 +21,8 @@ def camera_rows(predicted: PredictedChunk, roi: RegionsOfInterest) -> list[MaskR
     chunk = predicted.chunk
     loaded = predicted.loaded
     sizes_px = loaded.readable(loaded.sizes_px)
-    frames = zip(
-        predicted.regions.probabilities(), sizes_px, watched_regions(chunk, loaded, roi), strict=True
-    )
+    probabilities = (cast("NetworkOutput", output).probability.numpy() for output in predicted.outputs)
+    frames = zip(probabilities, sizes_px, watched_regions(chunk, loaded, roi), strict=True)
     columns = list(on_all_cores(lambda frame: enlarged_mask_columns(*frame), frames))
     return rows_of(chunk, loaded, columns)
 

@@ -116,6 +116,8 @@ class ModelTeacher:
     def _distil(self, group: SegmentGroup, frames: Sequence[CandidateFrame]) -> dict[str, Any]:
         """Trains and writes a student. Returns the fields of its record, or none if it has failed in all sections."""
         from gwm.extras.recordings.algorithms.cameras.distillation import distil
+        from gwm_model.inference.postprocess import postprocess
+        from gwm_model.inference.video import predict_video
 
         finder = self._finder
         (segment,) = group.segments
@@ -130,10 +132,14 @@ class ModelTeacher:
             return np.ascontiguousarray(to_student_size(decode_image(jpegs[index])).transpose(2, 0, 1))
 
         def label(indices: Sequence[int]) -> list[np.ndarray]:
-            results = finder.segment_frames(
-                [jpegs[index] for index in indices], downscaled_size(*segment.size_px)
-            )
-            return [to_student_size(result.mask.astype(np.float32)) for result in results]
+            pictures = [decode_image(jpegs[index]) for index in indices]
+            size_px = downscaled_size(*segment.size_px)
+            outputs = predict_video(finder, pictures, sizes_px=[size_px] * len(pictures))
+            masks = [
+                postprocess(output, size_px, picture, finder.refine).mask
+                for output, picture in zip(outputs, pictures, strict=True)
+            ]
+            return [to_student_size(mask.astype(np.float32)) for mask in masks]
 
         def show_progress() -> None:
             Progress.within_unit(math.tanh(next(steps) / TYPICAL_STEPS), group.name)

@@ -5,12 +5,14 @@ from copy import deepcopy
 from dataclasses import dataclass, replace
 from typing import Any, Self
 
+import cv2
+import numpy as np
 import torch
 
 from gwm.extras.recordings.algorithms.cameras.student import Student
 from gwm_model.detector.interface import NetworkOutput
 from gwm_model.images import Downscaled, InputSize, as_pixels
-from gwm_model.inference.predictor import Resized, VideoPredictor
+from gwm_model.inference.predictor import VideoPredictor
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -25,12 +27,9 @@ class CameraPredictor(VideoPredictor):
         height_px, width_px = self.student.backgrounds.shape[2:]
         return InputSize((height_px, width_px), multiple_px=2)
 
-    def predict(
-        self, images: Sequence[Downscaled], resized: Sequence[Resized] | None = None, **_options: Any
-    ) -> list[NetworkOutput]:
+    def predict(self, images: Sequence[Downscaled], **_options: Any) -> list[NetworkOutput]:
         """Returns each frame's foreground. It needs no refinement, because the student has learned refined edges."""
-        if resized is None:
-            resized = [as_pixels(image).transpose(2, 0, 1) for image in images]
+        resized = [np.stack(cv2.split(as_pixels(image))) for image in images]
         foregrounds = map(torch.from_numpy, self.student.predict(resized))
         return [NetworkOutput(each[None], None, each, is_refined=True) for each in foregrounds]
 

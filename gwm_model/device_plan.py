@@ -1,0 +1,48 @@
+"""What gwm chooses by the kind of device. This module needs no torch, because commands plan without it.
+
+Keyframes and RAFT's updates change results, so an output records them, and keeps them on any device. Batches and
+precision change only the rounding, and follow the device on which a run computes.
+"""
+
+from dataclasses import dataclass
+from typing import Literal
+
+Arithmetic = Literal["float32", "bfloat16", "float16", "int8"]
+"""A precision in which a network computes."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DevicePlan:
+    """The defaults for one kind of device."""
+
+    batch_images: int
+    """The images of one forward pass."""
+    batch_pairs: int
+    """The pairs of frames whose flow is estimated at once."""
+    precisions: tuple[Arithmetic, ...]
+    """The precisions of inference, the fastest first. The first that suits the hardware and the network is taken."""
+    sees_every_frame: bool
+    """Whether the network sees every frame of a video, and not only keyframes."""
+    flow_updates: int | Literal["auto"]
+    """The number of RAFT's updates; `auto` updates each part of a frame until it has settled."""
+
+
+ON_CPU = DevicePlan(
+    batch_images=2,  # they fit a core's cache
+    batch_pairs=8,
+    precisions=("int8", "bfloat16", "float32"),
+    sees_every_frame=False,
+    flow_updates="auto",
+)
+ON_GPU = DevicePlan(
+    batch_images=128,
+    batch_pairs=64,
+    precisions=("bfloat16", "float16", "float32"),
+    sees_every_frame=True,  # the flow that carries masks would take a core far longer than the network takes a GPU
+    flow_updates=12,  # to choose the unsettled cells, the host would wait for the GPU in every update
+)
+
+
+def plan_for(device: object) -> DevicePlan:
+    """Returns the plan for a device of torch, or for its name."""
+    return ON_CPU if str(device).startswith("cpu") else ON_GPU

@@ -1,0 +1,86 @@
+"""The CPU time of `gwm segment` that is left when the network is free, which `gpu.py` reports where there is no GPU.
+
+A chunk passes the stages as it does beside a GPU, packed into rows between them. The network runs on the tests'
+pretended GPU, and the time inside its calls of torch is left out. So is Ray's own time.
+"""
+
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import cv2
+import psutil
+import torch
+from torch.overrides import TorchFunctionMode
+
+from gwm.commands.segment_plan import plan_segment
+from gwm.common import torch_setup
+from gwm.config import SegmentConfig
+from gwm.engine import resources
+from gwm.engine.rows import as_row, rows_in, units_of
+from gwm.formats.input_index import Manifest
+from gwm.masks.job import stages_of
+from gwm.resume.to_do import JobInputs
+
+
+class TimeInTorch(TorchFunctionMode):
+    """Adds up the CPU time inside torch."""
+
+    spent_s = 0.0
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        began = time.thread_time()
+        result = func(*args, **(kwargs or {}))
+        self.spent_s += time.thread_time() - began
+        return result
+
+
+def cpu_seconds() -> float:
+    """The CPU time of this process, and of those that decode for it."""
+    return time.process_time() + sum(sum(each.cpu_times()[:2]) for each in psutil.Process().children())
+
+
+@contextmanager
+def pretended_gpu() -> Iterator[None]:
+    sys.path.append(str(Path(__file__).parents[2]))
+    with import_module("tests.helpers.pretended_gpu").pretended_gpu():
+        yield
+
+
+def host_ms(inputs: Path, output: Path, **options: Any) -> dict[str, float]:
+    """Returns each stage's CPU milliseconds for an image of the inputs' first chunk."""
+    cv2.setNumThreads(1)
+    torch.set_num_threads(1)
+    config = SegmentConfig(
+        images=str(inputs), output=str(output), precision="float32", write_files=False, **options
+    )
+    with (
+        mock.patch.object(resources, "usable_gpus", return_value=1),
+        mock.patch.object(torch_setup, "usable_gpus", return_value=1),
+    ):
+        job_inputs = JobInputs(config)
+        job = plan_segment(config, job_inputs).job.begin(job_inputs.root)
+        plan, *stages = stages_of(job)
+        for stage in stages:
+            with pretended_gpu():
+                stage.load("cuda" if stage.has_network else "cpu", 1)
+    chunk, *_ = next(run for some in job_inputs.to_do(job.output, Manifest([])) for run in plan(some))
+    count = len(chunk.frame_index if chunk.is_video else chunk.names)
+    spent_ms = {}
+    for _ in range(2):  # the first round starts the decoding process, and fills caches
+        table = as_row([chunk])
+        for stage in stages:
+            in_torch = TimeInTorch()
+            with pretended_gpu() if stage.has_network else nullcontext():
+                began = cpu_seconds()
+                with in_torch if stage.has_network else nullcontext():
+                    (row,) = rows_in(table)
+                    (unit,) = units_of(row, read_only=stage.only_reads)
+                    table = as_row([*stage(unit)])
+                spent_ms[stage.name()] = 1000 * (cpu_seconds() - began - in_torch.spent_s) / count
+    return spent_ms
