@@ -13,9 +13,9 @@ from torch.nn import functional as F
 
 from gwm_model.cores import MOST_AT_ONCE, in_lists, on_device
 from gwm_model.detector.labels.image import LabelledImage
-from gwm_model.device_plan import Arithmetic
+from gwm_model.devices.memory import in_halves
+from gwm_model.devices.plan import Arithmetic
 from gwm_model.images import TILE_OVERLAP, Downscaled, Image, as_pixels, scaled_size, tile_zoom
-from gwm_model.memory import in_halves
 from gwm_model.networks.backbone import Backbone
 from gwm_model.networks.heads import joined
 from gwm_model.networks.precision import autocast

@@ -8,7 +8,7 @@ from jaxtyping import Float, UInt8
 from torch import Tensor, nn
 
 from gwm_model.config import Precision
-from gwm_model.memory import in_halves
+from gwm_model.devices.memory import in_halves
 
 
 class BatchedFlow(ABC):

@@ -9,7 +9,7 @@ from jaxtyping import Float, UInt8
 from torch import Tensor
 
 from gwm_model.config import IMPORT_PATH, FlowNetwork, NewerEstimator, Precision
-from gwm_model.device_plan import plan_for
+from gwm_model.devices.plan import plan_for
 from gwm_model.pickling import sent_by_value
 
 Pair = tuple[int, int]

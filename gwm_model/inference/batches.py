@@ -15,6 +15,7 @@ from gwm_model.config import RefineConfig
 from gwm_model.detector.decoding.merging import HeadViews
 from gwm_model.detector.decoding.views import HeadView
 from gwm_model.detector.interface import FinishedOutput, NetworkOutput
+from gwm_model.devices.transfer import download, start_download, upload
 from gwm_model.images import Image, InputSize, digest_of, resize_map
 from gwm_model.inference.network import Batch, Result, as_images, require_finite
 from gwm_model.inference.parts import order_of
@@ -25,7 +26,6 @@ from gwm_model.networks.segmenter import Segmenter
 from gwm_model.postprocessing.colour_cut import Images, resized
 from gwm_model.postprocessing.tracing import mask_runs
 from gwm_model.stills import input_size, shrink_quickly
-from gwm_model.transfer import download, start_download, upload
 
 MOST_SHRINKING = 1.2
 """For the guided filter, a still image is stretched to a multiple of its input size, and shrinks at most so much."""

@@ -12,8 +12,8 @@ from jaxtyping import Float, Int64
 from torch import Tensor
 from torch.nn import functional as F
 
+from gwm_model.devices.transfer import download, upload_numbers
 from gwm_model.inference.parts import Part, Rows, rows_of
-from gwm_model.transfer import download, upload_numbers
 
 MARGIN = 0.3
 """Fraction of the object's height and width that is added on each side."""

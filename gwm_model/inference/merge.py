@@ -13,7 +13,7 @@ from jaxtyping import Float, Int64
 from torch import Tensor
 
 from gwm_model.config import MergeMethod
-from gwm_model.memory import in_bounded_batches
+from gwm_model.devices.memory import in_bounded_batches
 
 MIN_AFFINITY = 1e-6
 """The floor of two regions' affinity, as in the published code: a normalised cut needs positive weights."""

@@ -19,7 +19,7 @@ from jaxtyping import Bool, Float, UInt8
 from torch import Tensor
 
 from gwm_model.config import RefineConfig
-from gwm_model.device_plan import Arithmetic
+from gwm_model.devices.plan import Arithmetic
 from gwm_model.inference.crop_refinement import (
     CROP_SCALE,
     FRAME_SHAPES,

@@ -23,7 +23,10 @@ from gwm_model.cores import in_lists, on_device, survive_fork
 from gwm_model.detector.interface import ModelOutput, NetworkOutput
 from gwm_model.detector.settings import Calibration
 from gwm_model.detector.tiles import FeatureExtractor
-from gwm_model.device_plan import Arithmetic, plan_for
+from gwm_model.devices.cuda_settings import cuda_settings
+from gwm_model.devices.memory import in_halves
+from gwm_model.devices.plan import Arithmetic, plan_for
+from gwm_model.devices.transfer import upload
 from gwm_model.image_io.decoding import decode_file, swapped
 from gwm_model.images import (
     Downscaled,
@@ -48,16 +51,13 @@ from gwm_model.inference.tiles import tiled_views, tiles_of, with_tiled_masks, w
 from gwm_model.inference.uncrop import flow_without_bars
 from gwm_model.inference.video import decide_shots, predict_video
 from gwm_model.inference.video_decision import FrameFlow, VideoDecision
-from gwm_model.memory import in_halves
 from gwm_model.networks.backbone import Backbone
-from gwm_model.networks.cuda_settings import cuda_settings
 from gwm_model.networks.precision import floating_dtype, inference_precision, int8_obstacle
 from gwm_model.networks.segmenter import Segmenter
 from gwm_model.postprocessing.carrying import FrameMotion
 from gwm_model.postprocessing.colour_cut import resized
 from gwm_model.postprocessing.decoder import load_decoder
 from gwm_model.stills import Downscaler, input_size, shrink_quickly
-from gwm_model.transfer import upload
 
 Output = TypeVar("Output")
 

@@ -8,7 +8,7 @@ import torch
 from jaxtyping import Int64
 from torch import Tensor
 
-from gwm_model.transfer import upload_numbers
+from gwm_model.devices.transfer import upload_numbers
 
 Rows = Int64[np.ndarray, " N"]
 """Rising indices of images in a batch."""

@@ -20,7 +20,7 @@ from gwm_model.cores import on_all_cores
 from gwm_model.detector.interface import ModelOutput, NetworkOutput
 from gwm_model.detector.objects import Category
 from gwm_model.detector.settings import Calibration
-from gwm_model.device_plan import ON_CPU
+from gwm_model.devices.plan import ON_CPU
 from gwm_model.images import Downscaled, Image, InputSize
 from gwm_model.inference.merge import merge_regions
 from gwm_model.inference.postprocess import Prediction, postprocess

@@ -26,7 +26,7 @@ from jaxtyping import Bool, Float, Int64
 from torch import Tensor
 from torch.nn import functional as F
 
-from gwm_model.memory import in_bounded_batches
+from gwm_model.devices.memory import in_bounded_batches
 from gwm_model.networks.appearance import Appearance, affinity_of, unit_patches
 
 MAX_PATCHES = 4096

@@ -14,10 +14,10 @@ from gwm_model.detector.decoding.views import HeadView
 from gwm_model.detector.interface import NetworkOutput
 from gwm_model.detector.network import CELLS_PER_PATCH
 from gwm_model.detector.tiles import FeatureExtractor, TiledImage
+from gwm_model.devices.transfer import download
 from gwm_model.images import Downscaled, Image, as_pixels, tile_zoom
 from gwm_model.networks.object_probe import IMAGE_GATE, score_of
 from gwm_model.postprocessing.boxes import Window, pixels_of
-from gwm_model.transfer import download
 
 MIN_SCORED_OBJECTNESS = 0.2
 """Only the cells of tiles with a higher objectness count for an image's `object_score`."""

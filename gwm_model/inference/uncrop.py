@@ -12,9 +12,9 @@ from torch.nn import functional as F
 
 from gwm_model.bars import WHOLE, Content
 from gwm_model.detector.interface import NetworkOutput
+from gwm_model.devices.transfer import upload_numbers
 from gwm_model.inference.parts import Part, order_of, rows_of
 from gwm_model.inference.video_decision import FrameFlow
-from gwm_model.transfer import upload_numbers
 
 
 def flow_without_bars(flow: FrameFlow, contents: Sequence[Content]) -> FrameFlow:

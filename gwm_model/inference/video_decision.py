@@ -8,11 +8,11 @@ import torch
 from jaxtyping import Bool, Float, Int64
 from torch import Tensor
 
+from gwm_model.devices.transfer import upload_numbers
 from gwm_model.flow.flow_refinement import explain_flow
 from gwm_model.images import digest_of
 from gwm_model.inference.merge import foreground_probability
 from gwm_model.inference.stray_parts import StrayParts, drop_known_stray_parts
-from gwm_model.transfer import upload_numbers
 
 FrameFlow = tuple[Float[np.ndarray, "B G 2 I J"], Bool[np.ndarray, "B G"]]
 """The optical flow of B frames for G frame gaps, and a mask of which of these flows exist."""

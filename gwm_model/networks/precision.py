@@ -9,8 +9,8 @@ import torch
 from torch import nn
 
 from gwm_model.config import Precision
-from gwm_model.device_plan import Arithmetic, plan_for
-from gwm_model.networks.cuda_settings import cuda_settings
+from gwm_model.devices.cuda_settings import cuda_settings
+from gwm_model.devices.plan import Arithmetic, plan_for
 from gwm_model.networks.dinov2 import DinoV2
 from gwm_model.networks.int8 import int8_products
 

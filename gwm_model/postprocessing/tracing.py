@@ -14,8 +14,8 @@ import torch
 from jaxtyping import Float, Int64
 from torch import Tensor
 
+from gwm_model.devices.transfer import download, upload_numbers
 from gwm_model.postprocessing.mask_runs import POSSIBLE, SURE, MaskRuns, quality_from
-from gwm_model.transfer import download, upload_numbers
 
 MAX_CELLS = 2**26
 """So many values of enlarged maps are held at once, which take about 1 GB; more only for a single image."""

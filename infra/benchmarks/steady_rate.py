@@ -15,7 +15,7 @@ import pynvml
 
 WARM_UP_S = 6.0
 """So long after the first result, all workers have started."""
-WINDOW_S = 10.0
+WINDOW_S = 14.0
 START_LIMIT_S = 90.0
 SECONDS_BETWEEN_LOOKS = 0.25
 

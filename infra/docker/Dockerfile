@@ -73,9 +73,14 @@ ARG WEIGHTS=true
 RUN if [ "${WEIGHTS}" = true ]; then python -m gwm_model.download; fi
 
 FROM runtime AS gpu
+# Triton compiles its launchers, so `torch.compile` in a user's own network needs a C compiler.
+RUN apt-get update \
+    && apt-get install --yes --no-install-recommends gcc libc6-dev \
+    && rm -rf /var/lib/apt/lists/*
 # NVIDIA's runtime mounts the driver's libraries for these capabilities; GKE mounts them, and nvidia-smi, in /usr/local/nvidia.
+# `video` lets a user's own stages decode with NVDEC and with nvJPEG's hardware.
 # NVIDIA_VISIBLE_DEVICES is left to whoever starts the container: `all` would give a pod the GPUs of others.
-ENV NVIDIA_DRIVER_CAPABILITIES=compute,utility \
+ENV NVIDIA_DRIVER_CAPABILITIES=compute,utility,video \
     LD_LIBRARY_PATH=/usr/local/nvidia/lib64 \
     PATH=$PATH:/usr/local/nvidia/bin
 COPY --from=gpu-dependencies /opt/gwm /opt/gwm

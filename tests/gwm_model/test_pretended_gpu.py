@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from copy import deepcopy
 from dataclasses import replace
 from typing import TypeVar
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -16,7 +17,7 @@ from gwm.adaptation.examples.probe import Example, ExampleLearner
 from gwm.adaptation.still_image_probe import agreement, initial_pseudo_labels, learn_linear_probe
 from gwm_model.config import BackboneConfig, ObjectiveConfig, OptimizerConfig, SegmenterConfig, Supervision
 from gwm_model.flow.raft import Raft
-from gwm_model.inference.object_finder import ObjectFinder
+from gwm_model.inference.object_finder import ObjectFinder, default_finder
 from gwm_model.learning.pseudo_labels import NO_LABEL, SURE
 from gwm_model.learning.training import SegmenterLoss, TrainBatch, make_optimizer, train_step
 from gwm_model.networks.precision import autocast
@@ -112,6 +113,30 @@ def test_objects_are_found_in_images_and_videos(name: str, request: pytest.Fixtu
     torch.testing.assert_close(regions, expected_regions, rtol=0, atol=1e-3)
     assert (masks != expected).float().mean() < 1e-3
     assert 0.01 < expected.float().mean() < 0.99
+
+
+@pytest.mark.parametrize(
+    ("name", "has_bfloat16", "dtype"),
+    [("default", True, torch.bfloat16), ("default", False, torch.float16), ("unet", False, torch.float32)],
+)
+def test_a_finder_takes_the_gpus_precision_and_settings_and_leaves_the_callers(
+    name: str, has_bfloat16: bool, dtype: torch.dtype, request: pytest.FixtureRequest
+) -> None:
+    (image,) = images = frames(1)
+    segmenter = segmenter_of(name, request, images)
+    seen = set()
+
+    def note(_module: object, _inputs: object, output: torch.Tensor) -> None:
+        seen.add((output.dtype, torch.backends.cudnn.allow_tf32, torch.backends.cuda.cudnn_sdp_enabled()))
+
+    next(each for each in segmenter.modules() if isinstance(each, torch.nn.Conv2d)).register_forward_hook(
+        note
+    )
+    with pretended_gpu(), mock.patch.object(torch.cuda, "is_bf16_supported", return_value=has_bfloat16):
+        default_finder(segmenter.to("cuda")).find(image)
+    assert seen == {(dtype, False, False)}
+    assert torch.backends.cudnn.allow_tf32
+    assert torch.backends.cuda.cudnn_sdp_enabled()
 
 
 def batch_for(segmenter: Segmenter, progress: float) -> TrainBatch:

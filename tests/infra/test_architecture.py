@@ -40,6 +40,8 @@ REVIEWED = {
     GWM / "resume": "one module for each question that a rerun asks, and one that deletes",
     GWM / "training": "the training job, from its batches to its validation",
     PROJECT / "gwm_model/detector": "one module for each step from labels to objects",
+    PROJECT / "gwm_model/inference": "one module for each step from images to their probabilities",
+    PROJECT / "gwm_model/postprocessing": "one module for each way to sharpen, clean or encode a mask",
     PROJECT / "gwm_model/networks": "one module for each network or part of one",
 }
 MAX_FUNCTION_LINES = 60

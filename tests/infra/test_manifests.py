@@ -113,7 +113,7 @@ def test_gpu_workers_see_their_gpus_and_the_driver() -> None:
         assert ("--env=NVIDIA_VISIBLE_DEVICES=all" in options) == ("GPU" in node["resources"])
     image = (PROJECT / "infra/docker/Dockerfile").read_text().partition("FROM runtime AS gpu")[2]
     variables = dict(re.findall(r"(\w+)=(\S+)", image))
-    assert variables["NVIDIA_DRIVER_CAPABILITIES"] == "compute,utility"
+    assert variables["NVIDIA_DRIVER_CAPABILITIES"] == "compute,utility,video"
     assert "/usr/local/nvidia/lib64" in variables["LD_LIBRARY_PATH"].split(":")
     assert "NVIDIA_VISIBLE_DEVICES" not in variables
 

@@ -20,7 +20,7 @@ from gwm.media.frames import FrameList
 from gwm_model.bars import find_content
 from gwm_model.config import MergeConfig, RefineConfig
 from gwm_model.detector.interface import NetworkOutput
-from gwm_model.device_plan import plan_for
+from gwm_model.devices.plan import plan_for
 from gwm_model.images import Image, as_pixels, digest_of, resize_image
 from gwm_model.inference.object_finder import ObjectFinder
 from gwm_model.inference.predictor import Resized

@@ -76,7 +76,7 @@ def keeping_torch_settings() -> Iterator[None]:
     import torch
 
     from gwm_model.cores import flushes_denormals
-    from gwm_model.networks.cuda_settings import keeping_cuda_settings
+    from gwm_model.devices.cuda_settings import keeping_cuda_settings
 
     num_threads = torch.get_num_threads()
     opencv_threads = cv2.getNumThreads()
@@ -172,7 +172,7 @@ def set_up_torch(num_threads: int, device: str = "cpu") -> None:
     import torch
 
     from gwm_model.cores import survive_fork
-    from gwm_model.networks.cuda_settings import apply_cuda_settings
+    from gwm_model.devices.cuda_settings import apply_cuda_settings
 
     if device == "cuda" and not usable_gpus():
         raise RuntimeError(

@@ -30,7 +30,7 @@ from gwm.formats.record import OWN_NETWORK_KEY
 from gwm.io import storage
 from gwm.media.video import Frames, fitted_size
 from gwm.resume.units import Clip, ClipFlow
-from gwm_model.device_plan import ON_CPU
+from gwm_model.devices.plan import ON_CPU
 from gwm_model.errors import OwnNetworkError
 from gwm_model.flow.estimator import FlowEstimator, load_flow_estimator
 

@@ -26,7 +26,7 @@ from gwm.formats.dataset import Dataset
 from gwm.formats.record import DatasetRecord, read_record
 from gwm.resume.to_do import JobInputs
 from gwm.resume.units import Input, Outcome
-from gwm_model.device_plan import plan_for
+from gwm_model.devices.plan import plan_for
 
 SHORT_CLIP_FRAMES = 8
 """Frames per clip under a frame budget, if the budget has to be spent on consecutive frames."""

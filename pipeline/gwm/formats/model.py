@@ -34,7 +34,7 @@ from gwm_model.config import (
     Supervision,
 )
 from gwm_model.detector.objects import Category
-from gwm_model.device_plan import plan_for
+from gwm_model.devices.plan import plan_for
 from gwm_model.images import InputSize, tile_zoom
 from gwm_model.models.interface import Capabilities
 from gwm_model.models.segmenter import CAPABILITIES as OF_SEGMENTER

@@ -24,7 +24,7 @@ Kind = Literal["flow", "masks", "model"]
 Naming = Literal["full", "stem"]
 """The naming scheme of user-facing files: `full` as in `names.file_url`, and `stem` without the image's suffix."""
 
-MASK_METHOD = 12
+MASK_METHOD = 13
 """The version of the masking method, stored in shard metadata and dataset.json. It rises when the masks of the same
 model and options change, so that a rerun can warn that its output mixes two methods."""
 OWN_NETWORK_KEY = "flow_network_sha256"

@@ -15,12 +15,12 @@ from gwm.io import storage
 from gwm.masks.chunks import LoadedChunk, LoadedImages, PredictedChunk, StandIn, VideoChunk, watched_regions
 from gwm.roi import RegionsOfInterest
 from gwm_model.detector.interface import DetectorOutput, ModelOutput
+from gwm_model.devices.transfer import download
 from gwm_model.images import Downscaled, as_pixels
 from gwm_model.inference.postprocess import reads_image
 from gwm_model.inference.predictor import Features, Predictor, VideoPredictor, Watched
 from gwm_model.inference.video import predict_video
 from gwm_model.inference.video_decision import VideoDecision
-from gwm_model.transfer import download
 
 TILES_AT_ONCE = 512
 """Images with about so many tiles in all are decoded together, and share batches."""
@@ -207,8 +207,13 @@ def predict_stills(
 
 def _with_features_on_cpu(outputs: Sequence[ModelOutput]) -> Sequence[ModelOutput]:
     """Brings the outputs' feature maps, if they have any, to the CPU in half precision."""
-    foregrounds = [output for output in outputs if not isinstance(output, DetectorOutput)]
-    features = download([output.features.half() for output in foregrounds if output.features is not None])
-    return [
-        replace(output, features=own) for output, own in zip(foregrounds, features, strict=False)
-    ] or outputs
+    on_cpu = [*outputs]
+    with_features = {
+        place: (output, output.features.half())
+        for place, output in enumerate(outputs)
+        if not isinstance(output, DetectorOutput) and output.features is not None
+    }
+    copies = download([features for _, features in with_features.values()])
+    for (place, (output, _)), features in zip(with_features.items(), copies, strict=True):
+        on_cpu[place] = replace(output, features=features)
+    return on_cpu

@@ -32,7 +32,7 @@ from gwm.resume.lost_files import lost_files
 from gwm.resume.to_do import JobInputs
 from gwm_model import provenance
 from gwm_model.config import RefineConfig
-from gwm_model.device_plan import plan_for
+from gwm_model.devices.plan import plan_for
 
 
 def masks_job(

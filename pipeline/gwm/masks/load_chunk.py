@@ -17,7 +17,7 @@ from gwm.engine.planning import clip_spans
 from gwm.engine.stage import Stage
 from gwm.formats.manifest import input_versions
 from gwm.formats.video_flow import read_video_flow
-from gwm.inputs.checksums import UNKNOWN, checksum
+from gwm.inputs.checksums import UNKNOWN, checksum, is_sampled
 from gwm.inputs.files import InputAwayError, is_bucket_object, read_if_small
 from gwm.inputs.kinds import MISSING, Source, is_web, member_at
 from gwm.inputs.sandbox import decoding_notes, each_sandboxed, sandboxed
@@ -270,9 +270,11 @@ def load_stills(
 
 def _checksum_of(url: str, result: Still | UnitError) -> int:
     """Returns the checksum of the bytes that were decoded. Only a large or an unreadable file is read again for it."""
-    if isinstance(result, Still) and result.checksum is not None and not member_at(url):
-        return result.checksum
-    return checksum(Source(url=url, name=url, kind="image"))
+    source = Source(url=url, name=url, kind="image")
+    if isinstance(result, UnitError) or member_at(url):
+        return checksum(source)
+    source = replace(source, size_bytes=result.size_bytes)
+    return checksum(source) if result.checksum is None or is_sampled(source) else result.checksum
 
 
 def _web_urls(urls: Sequence[str]) -> list[str]:

@@ -18,7 +18,7 @@ from PIL.ExifTags import Base
 
 from gwm.common.errors import UnitError
 from gwm.inputs.checksums import checksum_of_bytes
-from gwm.inputs.files import SMALL_BYTES, shown
+from gwm.inputs.files import shown
 from gwm.inputs.image_files import (
     decode_within_limits,
     image_bytes,
@@ -108,8 +108,9 @@ class Still(NamedTuple):
     downscaled: list[Downscaled]
     """The result of each downscaler."""
     size_px: Size
+    size_bytes: int
     checksum: int | None
-    """That of the file, if it was asked for and the file is small."""
+    """That of all the file's bytes, if it was asked for."""
 
 
 def downscale_fetched(
@@ -127,8 +128,8 @@ def downscale_fetched(
         raise UnitError(
             f"{shown(url)} is a TIFF stack: save it in a folder or a bucket, where gwm reads it as a video"
         )
-    checksum = checksum_of_bytes(encoded) if with_checksum and len(encoded) < SMALL_BYTES else None
-    return Still(*_downscale(url, encoded, downscalers), checksum)
+    checksum = checksum_of_bytes(encoded) if with_checksum else None
+    return Still(*_downscale(url, encoded, downscalers), len(encoded), checksum)
 
 
 class _OtherSizeError(Exception):

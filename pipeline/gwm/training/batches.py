@@ -32,7 +32,7 @@ from gwm.training.sample_cache import CachedFrame, SampleCache, nameless_file
 from gwm.training.shapes import MAX_SHAPES, FrameShapes, ShardShapes, Size, content_to_keep
 from gwm_model.config import ObjectiveConfig
 from gwm_model.cores import one_thread_each
-from gwm_model.device_plan import Arithmetic
+from gwm_model.devices.plan import Arithmetic
 from gwm_model.images import Image, batches_by_key
 from gwm_model.learning.labeller import prior_of, without_overlays
 from gwm_model.learning.motion_agreement import is_label_reliable

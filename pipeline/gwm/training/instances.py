@@ -46,7 +46,7 @@ from gwm_model.detector.training import (
     object_patches,
     targets_of,
 )
-from gwm_model.device_plan import plan_for
+from gwm_model.devices.plan import plan_for
 from gwm_model.images import anchor_positions, tile_zoom
 from gwm_model.networks.heads import joined
 from gwm_model.networks.precision import inference_precision

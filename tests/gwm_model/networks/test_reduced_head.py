@@ -7,8 +7,8 @@ import torch
 from sklearn.decomposition import PCA
 from torch.nn import functional as F
 
-from gwm_model import memory
 from gwm_model.config import ObjectiveConfig
+from gwm_model.devices import memory
 from gwm_model.inference import merge, stray_parts
 from gwm_model.inference.merge import merge_by_patches, merge_regions
 from gwm_model.inference.stray_parts import StrayParts, drop_known_stray_parts, drop_stray_parts

@@ -9,6 +9,7 @@ import torch
 
 from gwm.extras.evaluate.metrics import boundary_f
 from gwm_model.config import RefineConfig, SegmenterConfig
+from gwm_model.devices.transfer import upload
 from gwm_model.images import interpolate_map
 from gwm_model.inference.network import Batch, MaskNetwork
 from gwm_model.inference.object_finder import ObjectFinder
@@ -18,7 +19,6 @@ from gwm_model.networks.segmenter import Segmenter, general_segmenter
 from gwm_model.postprocessing.components import iou
 from gwm_model.postprocessing.decoder import enlarged, load_decoder
 from gwm_model.postprocessing.pieces import component_labels, without_minor_pieces
-from gwm_model.transfer import upload
 from tests.helpers.orange_object import picture_of
 from tests.helpers.pretended_gpu import pretended_gpu
 

@@ -1,14 +1,22 @@
-"""Which GPUs count, by what torch says of them."""
+"""Which GPUs count, by what torch says of them, and what follows from having one."""
 
 import os
 from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
 
 from gwm.common import torch_setup
+from gwm.common.errors import GwmError
 from gwm.common.torch_setup import set_up_torch, usable_gpus
-from gwm.engine.device_faults import is_fault_of_device
+from gwm.config import Device, PrepareConfig, SegmentConfig
+from gwm.engine import resources
+from gwm.engine.device_faults import is_fault_of_device, is_out_of_memory
+from gwm.flow.job import flow_job
+from gwm.resume.to_do import JobInputs
 
 WHEEL = ["sm_75", "sm_80", "sm_86", "sm_90", "sm_120", "compute_120"]
 
@@ -66,3 +74,42 @@ def test_a_gpu_that_has_gone_is_a_fault_of_the_device(monkeypatch: pytest.Monkey
     with pytest.raises(RuntimeError, match=r"has a GPU, but torch .* finds none there") as raised:
         set_up_torch(1, "cuda")
     assert is_fault_of_device(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("cuda", "advice"), [("13.0", "driver is new enough for CUDA 13"), (None, "torch with CUDA")]
+)
+def test_a_driver_through_which_torch_finds_no_gpu_is_named(
+    cuda: str | None, advice: str, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    pretend(monkeypatch, [], WHEEL)
+    monkeypatch.setattr(resources, "has_driver", lambda: True)
+    monkeypatch.setattr(torch.version, "cuda", cuda)
+    with pytest.raises(RuntimeError, match=advice):
+        set_up_torch(1, "cuda")
+    with pytest.raises(GwmError, match=advice):
+        resources.with_devices(SegmentConfig(images="", output="", device="cuda"))
+    resources.say_device(resources.with_devices(SegmentConfig(images="", output="")))
+    assert advice in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "message",
+    ["CUDA error: out of memory", "CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate`"],
+)
+def test_memory_that_cuda_itself_lacks_is_recognised(message: str) -> None:
+    assert is_out_of_memory(RuntimeError(message))
+    assert not is_out_of_memory(RuntimeError("CUDA error: an illegal memory access was encountered"))
+
+
+@pytest.mark.parametrize(("device", "iterations"), [("cuda", 12), ("cpu", "auto")])
+def test_flow_keeps_the_updates_of_its_first_device(
+    device: Device, iterations: object, make_video: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(resources, "usable_gpus", lambda: 1)
+    config = PrepareConfig(videos=str(make_video()), output=str(tmp_path / "flow"), device=device)
+    inputs = JobInputs(config)
+    begun = flow_job(config, inputs).begin(inputs.root)
+    resumed = flow_job(replace(config, device="cpu" if device == "cuda" else "cuda"), inputs)
+    assert [job.config.estimate_flow.iterations for job in (begun, resumed)] == [iterations] * 2
+    assert resumed.fingerprint == begun.fingerprint

@@ -17,8 +17,8 @@ def seen(without_ray, tmp_path, monkeypatch, tiny_model):
     """Makes the model segment white pixels, and returns a list that collects the frames that it gets."""
     frames = []
 
-    def predict(_, images, resized=None, **__):
-        pixels = [*map(as_pixels, images)] or [each.transpose(1, 2, 0) for each in resized or ()]
+    def predict(_, images, **__):
+        pixels = [*map(as_pixels, images)]
         frames.extend(pixels)
         white = (torch.from_numpy(each.min(2) > 190).float() for each in pixels)
         return [NetworkOutput(torch.empty(0), torch.empty(0), each) for each in white]

@@ -28,7 +28,8 @@ from gwm.inputs.kinds import Source
 from gwm.media.frames import FrameList
 from gwm.resume.units import Bundle, Clip, Input, Outcome, unbundled
 from gwm.resume.verify import verify
-from gwm_model.flow.estimator import GPU_PAIRS, load_flow_estimator
+from gwm_model.devices.plan import ON_GPU
+from gwm_model.flow.estimator import load_flow_estimator
 from gwm_model.flow.raft import Raft
 from tests.helpers.few_workers import WORDS
 
@@ -86,7 +87,7 @@ def test_one_frame_of_each_video_fills_the_batches_of_a_gpu(
     assert pairs == [2] * 21, "on a CPU, no clip's flow depends on another"
 
     pairs.clear()
-    as_on_gpu = partial(load_flow_estimator, pairs_per_batch=GPU_PAIRS)
+    as_on_gpu = partial(load_flow_estimator, pairs_per_batch=ON_GPU.batch_pairs)
     monkeypatch.setattr(estimate_flow, "load_flow_estimator", as_on_gpu)
     summary = prepare(tmp_path, "together", *words)
     assert sorted(pairs) == [8, 34]

@@ -207,10 +207,10 @@ def test_the_paper_uses_the_frames_own_cut_and_label_free_the_videos(tmp_path, t
     frames = []
     for number in range(9):
         image = cv2.imread(str(tmp_path / f"data/JPEGImages/480p/v/{number:05d}.png"))[..., ::-1]
-        small = cv2.resize(image, (48, 32), interpolation=cv2.INTER_AREA)
-        frames.append(torch.from_numpy(small.transpose(2, 0, 1).copy()))
+        frames.append(torch.from_numpy(image.transpose(2, 0, 1) / np.float32(255)))
+    small = torch.nn.functional.interpolate(torch.stack(frames), (32, 48), mode="bicubic", antialias=True)
     with torch.inference_mode():
-        logits, features = segmenter.segment(torch.stack(frames))
+        logits, features = segmenter.segment(small.clamp(0, 1))
     masks = logits.softmax(1)
     video = torch.zeros(9, dtype=torch.int64)
     labels = merge_regions(masks, features, video)

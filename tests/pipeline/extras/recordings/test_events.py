@@ -42,8 +42,8 @@ REPORT = "report.num_samples=2"
 
 @pytest.fixture(autouse=True)
 def finds_white(without_ray, tmp_path, monkeypatch, tiny_model):
-    def predict(_, images, resized=None, **__):
-        pixels = [*map(as_pixels, images)] or [each.transpose(1, 2, 0) for each in resized or ()]
+    def predict(_, images, **__):
+        pixels = [*map(as_pixels, images)]
         white = (torch.from_numpy(each.min(2) > 190).float() for each in pixels)
         return [NetworkOutput(torch.empty(0), torch.empty(0), each) for each in white]
 

@@ -23,9 +23,9 @@ from gwm_model.config import MIN_CONFIDENCE
 from gwm_model.cores import on_device, survive_fork
 from gwm_model.detector.interface import DecodingRequest, DetectorOutput
 from gwm_model.detector.objects import Category, Instance
+from gwm_model.devices.memory import in_halves
 from gwm_model.images import Downscaled, Image, InputSize, as_pixels, batches_by_key
 from gwm_model.inference.predictor import Predictor
-from gwm_model.memory import in_halves
 from gwm_model.networks.precision import autocast
 from gwm_model.pickling import sent_by_value
 from gwm_model.stills import Downscaler

@@ -26,6 +26,7 @@ from gwm.extras.recordings.algorithms.cameras.views import (
     thumbnail,
 )
 from gwm_model.cores import Mapper, in_lists
+from gwm_model.devices.memory import in_halves
 from gwm_model.flow.estimator import DisFlow
 from gwm_model.images import (
     Image,
@@ -38,7 +39,6 @@ from gwm_model.images import (
 )
 from gwm_model.learning.confident_labels import CONFIDENT_PEAK, confident_components
 from gwm_model.learning.labeller import PRIOR_RANGE, PRIOR_WEIGHT, SCALE, SHARPNESS, label_logits, prior_of
-from gwm_model.memory import in_halves
 from gwm_model.networks.heads import joined
 from gwm_model.networks.precision import autocast, inference_precision
 from gwm_model.networks.segmenter import Segmenter
