@@ -21,8 +21,8 @@ from gwm_model.config import RefineConfig
 from gwm_model.cores import on_all_cores
 from gwm_model.detector.interface import NetworkOutput
 from gwm_model.images import Image, downscaled_size, interpolate_map, resize_image
-from gwm_model.inference.postprocess import near_region, refined_probability
-from gwm_model.inference.predictor import VideoPredictor, Watched
+from gwm_model.inference.postprocess import refined_probability
+from gwm_model.inference.predictor import VideoPredictor
 from gwm_model.inference.video_decision import VideoDecision
 from gwm_model.postprocessing import colour_cut
 from gwm_model.postprocessing.carrying import FrameMotion, Probabilities, Span, gaps_between
@@ -39,12 +39,8 @@ def predict_keyframes(
     predictor: VideoPredictor,
     motion: FrameMotion,
     images: Sequence[Image],
-    within: Watched,
 ) -> dict[int, NetworkOutput]:
-    """Runs a network that needs no anchor frames on the keyframes; returns its outputs by frame, in their order.
-
-    The arguments are those of `VideoPredictor.predict`, for all frames.
-    """
+    """Runs a network that needs no anchor frames on the keyframes; returns its outputs by frame, in their order."""
     predictor = predictor.with_options(cuts_frames=False)
     outputs: dict[int, NetworkOutput] = {}
     probabilities: dict[int, Map] = {}
@@ -56,7 +52,7 @@ def predict_keyframes(
         )
         for frame, output in zip(frames, predicted, strict=True):
             outputs[frame] = output
-            probabilities[frame] = near_region(output.probability, within[frame]).numpy()
+            probabilities[frame] = output.probability.numpy()
 
     predict(motion.keyframes)
     for middles in motion.halve_until(motion.keyframes, lambda span: span.agrees(probabilities, MIN_IOU)):
@@ -69,16 +65,19 @@ def carried_outputs(
     outputs: Mapping[int, NetworkOutput],
     images: Sequence[Image],
     config: RefineConfig,
-    within: Watched,
+    *,
+    has_region: bool,
 ) -> list[NetworkOutput]:
     """Returns an output for each frame, given those of `predict_keyframes`. A keyframe keeps its own mask.
 
-    Object scores are interpolated.
+    Object scores are interpolated. With a region of interest, `postprocess` confines and refines each frame by itself,
+    because an object may cross the region between two keyframes.
     """
     gaps = gaps_between(outputs)
     ends = sorted(outputs)
-    coarse = {end: near_region(outputs[end].probability, within[end]) for end in ends}
-    has_edges_to_fit = config.needs_image and not outputs[0].is_refined
+    coarse = {end: outputs[end].probability for end in ends}
+    has_edges_to_fit = config.needs_image and not (outputs[0].is_refined or has_region)
+    is_refined = outputs[0].is_refined or not has_region
     refined: dict[int, Map] = {}
 
     def refine(end: int) -> Map:
@@ -102,7 +101,7 @@ def carried_outputs(
             foreground = torch.from_numpy(probabilities[frame])
             score = _score_between(outputs[first], outputs[last], (frame - first) / (last - first))
             every_frame[frame] = NetworkOutput(
-                foreground[None], None, foreground, is_refined=True, object_score=score
+                foreground[None], None, foreground, is_refined=is_refined, object_score=score
             )
     return [every_frame[frame] for frame in sorted(every_frame)]
 

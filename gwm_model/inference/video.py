@@ -35,10 +35,10 @@ def predict_video(
         features: likewise.
         within: each frame's region of interest.
     """
-    within = within or [None] * len(frames)
     if motion is not None:
-        of_keyframes = predict_keyframes(predictor, motion, frames, within)
-        return carried_outputs(motion, of_keyframes, frames, predictor.refine, within)
+        of_keyframes = predict_keyframes(predictor, motion, frames)
+        has_region = any(region is not None for region in within)
+        return carried_outputs(motion, of_keyframes, frames, predictor.refine, has_region=has_region)
     decisions = decisions or [VideoDecision.second_region(predictor.device)] * len(frames)
     outputs: list[ModelOutput] = []
     for _, of_shot in groupby(decisions, id):

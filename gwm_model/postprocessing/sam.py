@@ -16,6 +16,7 @@ from jaxtyping import Bool, Float
 from torch import Tensor
 from torch.nn import functional as F
 
+from gwm_model.devices.cuda_settings import cuda_settings
 from gwm_model.errors import first_line
 from gwm_model.images import Image
 from gwm_model.networks.dinov2 import MEAN, STD
@@ -116,7 +117,8 @@ class Sam:
         method = cv2.INTER_LINEAR if self.side_px == SIDE_PX else cv2.INTER_CUBIC
         square = cv2.resize(image, (self.side_px, self.side_px), interpolation=method)
         pixels = (torch.from_numpy(square).float() / 255 - torch.tensor(MEAN)) / torch.tensor(STD)
-        return [*self._model.get_image_embeddings(pixels.permute(2, 0, 1)[None].to(self._device))]
+        with cuda_settings(torch.device(self._device)):
+            return [*self._model.get_image_embeddings(pixels.permute(2, 0, 1)[None].to(self._device))]
 
     @torch.inference_mode()
     def offers(
@@ -129,8 +131,7 @@ class Sam:
             labels = [int(is_on_object) for _, _, is_on_object in clicks]
             prompt["input_points"] = self.side_px * torch.tensor([[points]])
             prompt["input_labels"] = torch.tensor([[labels]])
-        prompt = {name: value.to(self._device) for name, value in prompt.items()}
-        output = self._model(image_embeddings=embedding, multimask_output=True, **prompt)
+        output = self._answer(embedding, prompt)
         likeliest_first = output.iou_scores[0, 0].argsort(descending=True)
         logits = output.pred_masks[0, 0][likeliest_first]
         return F.interpolate(logits[None].float(), tuple(size_px), mode="bilinear")[0].cpu().numpy()
@@ -138,11 +139,17 @@ class Sam:
     @torch.inference_mode()
     def decode(self, embedding: list[Tensor], prompts: Float[np.ndarray, "N P"]) -> Offers:
         """Returns SAM's three masks for each of a few clicks (x, y) or boxes, given as fractions of the image."""
-        prompts_px = torch.from_numpy(self.side_px * prompts.astype(np.float32)).to(self._device)[None]
+        prompts_px = torch.from_numpy(self.side_px * prompts.astype(np.float32))[None]
         are_boxes = prompts.shape[1] == 4
         prompt = {"input_boxes": prompts_px} if are_boxes else {"input_points": prompts_px[:, :, None]}
-        output = self._model(image_embeddings=embedding, multimask_output=True, **prompt)
+        output = self._answer(embedding, prompt)
         return output.pred_masks[0].float().cpu().numpy(), output.iou_scores[0].float().cpu().numpy()
+
+    def _answer(self, embedding: list[Tensor], prompt: dict[str, Tensor]) -> Any:
+        """Runs SAM's decoder."""
+        on_device = {name: value.to(self._device) for name, value in prompt.items()}
+        with cuda_settings(torch.device(self._device)):
+            return self._model(image_embeddings=embedding, multimask_output=True, **on_device)
 
     def each_offer(self, embedding: list[Tensor], prompts: Float[np.ndarray, "N P"]) -> Iterator[Offers]:
         """Yields the masks of any number of clicks or boxes, prompt by prompt."""

@@ -363,6 +363,5 @@ def test_an_output_grows_by_a_copy_of_an_input_and_by_another_job(row: Row, root
         masks = stored_masks(output)
         for source, frame in masks:
             if source == name:
-                # The stored masks of still images have passed another mask refiner.
-                expected = masks[f"../later/other-{name}" if frame is None else name, frame]
-                assert_similar(expected, masks[f"copy-{name}", frame])
+                # Both are made by today's method, unlike the stored masks.
+                assert_similar(masks[f"../later/other-{name}", frame], masks[f"copy-{name}", frame])

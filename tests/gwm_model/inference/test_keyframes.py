@@ -71,11 +71,10 @@ def segment(
 ) -> tuple[list[Prediction], list[int]]:
     """Returns the prediction of each frame, and the frames that the network has seen."""
     network = RedThings()
-    watched = [within] * len(frames)
     motion = motion_of(frames)
-    of_keyframes = predict_keyframes(network, motion, list(frames), watched)
+    of_keyframes = predict_keyframes(network, motion, list(frames))
     assert len(network.seen) == len(of_keyframes)
-    outputs = carried_outputs(motion, of_keyframes, list(frames), refine, watched)
+    outputs = carried_outputs(motion, of_keyframes, list(frames), refine, has_region=within is not None)
     predictions = [
         postprocess(output, SIZE_PX, frame, refine, within=within)
         for output, frame in zip(outputs, frames, strict=True)
@@ -216,3 +215,18 @@ def test_object_scores_are_interpolated() -> None:
     predictions, seen = segment(frames)
     assert seen == [0, 4]
     assert [each.object_score for each in predictions] == pytest.approx(frames.mean((1, 2, 3)) / 255)
+
+
+@pytest.mark.parametrize("refine", [UNREFINED, RefineConfig(method="guided_filter")])
+def test_an_object_that_crosses_a_region_of_interest_between_two_keyframes_is_found(
+    refine: RefineConfig,
+) -> None:
+    frames = pan(17)
+    for time, frame in enumerate(frames):
+        cv2.circle(frame, (140 - time, 63), 2, RED, -1)  # it moves with the scene, so both ends explain it
+    within = np.zeros(SIZE_PX, np.bool_)
+    within[:, 132] = True
+    predictions, seen = segment(frames, refine, within)
+    assert seen == [0, 16]
+    assert predictions[8].mask[63, 132]
+    assert not any(prediction.mask[~within].any() for prediction in predictions)
