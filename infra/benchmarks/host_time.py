@@ -6,6 +6,7 @@ pretended GPU, and the time inside its calls of torch is left out. So is Ray's o
 
 import sys
 import time
+from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from importlib import import_module
@@ -26,6 +27,9 @@ from gwm.engine.rows import as_row, rows_in, units_of
 from gwm.formats.input_index import Manifest
 from gwm.masks.job import stages_of
 from gwm.resume.to_do import JobInputs
+
+ROUNDS = 3
+"""The quickest round counts, because the first ones start the decoding process, and map its memory."""
 
 
 class TimeInTorch(TorchFunctionMode):
@@ -71,8 +75,8 @@ def host_ms(inputs: Path, output: Path, **options: Any) -> dict[str, float]:
                 stage.load("cuda" if stage.has_network else "cpu", 1)
     chunk, *_ = next(run for some in job_inputs.to_do(job.output, Manifest([])) for run in plan(some))
     count = len(chunk.frame_index if chunk.is_video else chunk.names)
-    spent_ms = {}
-    for _ in range(2):  # the first round starts the decoding process, and fills caches
+    spent_ms: dict[str, list[float]] = defaultdict(list)
+    for _ in range(ROUNDS):
         table = as_row([chunk])
         for stage in stages:
             in_torch = TimeInTorch()
@@ -82,5 +86,5 @@ def host_ms(inputs: Path, output: Path, **options: Any) -> dict[str, float]:
                     (row,) = rows_in(table)
                     (unit,) = units_of(row, read_only=stage.only_reads)
                     table = as_row([*stage(unit)])
-                spent_ms[stage.name()] = 1000 * (cpu_seconds() - began - in_torch.spent_s) / count
-    return spent_ms
+                spent_ms[stage.name()].append(1000 * (cpu_seconds() - began - in_torch.spent_s) / count)
+    return {name: min(by_round) for name, by_round in spent_ms.items()}
