@@ -1,7 +1,7 @@
 """The CPU time of `gwm segment` that is left when the network is free, which `gpu.py` reports where there is no GPU.
 
 A chunk passes the stages as it does beside a GPU, packed into rows between them. The network runs on the tests'
-pretended GPU, and the time inside its calls of torch is left out. So is Ray's own time.
+pretended GPU, and the time inside its calls of torch is left out. So are Ray's and the timer's own time.
 """
 
 import sys
@@ -36,12 +36,25 @@ class TimeInTorch(TorchFunctionMode):
     """Adds up the CPU time inside torch."""
 
     spent_s = 0.0
+    num_calls = 0
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         began = time.thread_time()
         result = func(*args, **(kwargs or {}))
         self.spent_s += time.thread_time() - began
+        self.num_calls += 1
         return result
+
+
+def timer_seconds() -> float:
+    """Returns the CPU time that the timer itself adds to each call of torch."""
+    with pretended_gpu():
+        tensor, in_torch = torch.zeros(1, device="cuda"), TimeInTorch()
+        began = time.process_time()
+        with in_torch:
+            for _ in range(2_000):
+                tensor.neg()
+        return (time.process_time() - began - in_torch.spent_s) / in_torch.num_calls
 
 
 def cpu_seconds() -> float:
@@ -75,6 +88,7 @@ def host_ms(inputs: Path, output: Path, **options: Any) -> dict[str, float]:
                 stage.load("cuda" if stage.has_network else "cpu", 1)
     chunk, *_ = next(run for some in job_inputs.to_do(job.output, Manifest([])) for run in plan(some))
     count = len(chunk.frame_index if chunk.is_video else chunk.names)
+    timer_s = min(timer_seconds() for _ in range(ROUNDS))
     spent_ms: dict[str, list[float]] = defaultdict(list)
     for _ in range(ROUNDS):
         table = as_row([chunk])
@@ -86,5 +100,7 @@ def host_ms(inputs: Path, output: Path, **options: Any) -> dict[str, float]:
                     (row,) = rows_in(table)
                     (unit,) = units_of(row, read_only=stage.only_reads)
                     table = as_row([*stage(unit)])
-                spent_ms[stage.name()].append(1000 * (cpu_seconds() - began - in_torch.spent_s) / count)
+                spent_s = cpu_seconds() - began - in_torch.spent_s
+            spent_s -= in_torch.num_calls * timer_s
+            spent_ms[stage.name()].append(1000 * spent_s / count)
     return {name: min(by_round) for name, by_round in spent_ms.items()}

@@ -118,8 +118,9 @@ class SimulatedJob:
     def num_idle_actors(self) -> int:
         return self.num_running - self.num_tasks_in_flight()
 
-    def get_pending_actor_refs(self) -> list[object]:
-        return []
+    def get_pending_actor_refs(self) -> list[bool]:
+        """Stands for the workers that are not ready by whether any has a process."""
+        return [bool(self.ready_at_s)]
 
     def scale(self, request: Any) -> None:
         self.num_unplaced += max(0, request.delta)
@@ -163,6 +164,8 @@ class SimulatedCluster:
         patch.setattr(machine_requests, "remove_placement_group", self.groups.remove)
         clock = SimpleNamespace(monotonic=lambda: self.now_s, time_ns=count(10**9).__next__)
         patch.setattr(pool_resizing, "time", clock)
+        patch.setattr(pool_resizing, "_has_process", bool)
+        patch.setattr(ray, "cancel", Mock())
         patch.setattr(shares, "time", clock)
 
     def add(self, kind: str, count: int, *, limit: int | None = None) -> None:

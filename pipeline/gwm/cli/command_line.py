@@ -206,7 +206,10 @@ def _refuse_input(source: str, limits: DecodeLimits) -> None:
         ):
             name = printable(posixpath.dirname(listed[0].name) if listed[0].span_s else listed[0].name)
             shown = name if len(name) <= LINE_SHOWN else f"{name[:LINE_SHOWN]}…"
-            raise GwmError(f"{source} is read as a list of images and videos, and there is no '{shown}'.")
+            raise GwmError(
+                f"{source} is read as a list of images and videos, and there is no '{shown}'. Relative paths count "
+                f"from the list's folder, {input_root(source)}."
+            )
 
 
 def _refuse_output(source: str, output: str, better: str) -> None:

@@ -14,7 +14,8 @@ from rich.table import Table
 from gwm.common.console import print_result, printable, without_secrets
 from gwm.common.errors import GwmError
 from gwm.engine.liveness import HEARTBEAT_S, SECONDS_BETWEEN_LOOKS, SILENT_AFTER_S, age_s, may_be_alive
-from gwm.formats.job_states import JobState, inputs_url, missing_parts, read_states
+from gwm.formats.dataset import Dataset
+from gwm.formats.job_states import JobState, inputs_url, missing_parts, read_states, unfinished_jobs
 from gwm.formats.record import read_record
 from gwm.io import storage
 from gwm.resume.shares import parse_part
@@ -66,7 +67,8 @@ def output_status(url: str) -> list[Line]:
     record = read_record(url)
     root = record.root if record else ""
     # Of several runs of one job, the last in this order is shown.
-    rows = [(job, "finished") for job in jobs if job.state == "finished"]
+    has_lost = not unfinished_jobs(jobs) and Dataset(url=url).lost_shards()
+    rows = [(job, "lost shards" if has_lost else "finished") for job in jobs if job.state == "finished"]
     rows += [(job, "not started") for job in missing_parts(jobs)]
     rows += [(job, "interrupted") for job in jobs if job.state != "finished" and not may_be_alive(job)]
     rows += [(job, "damaged") for job in jobs if job.state == "damaged"]

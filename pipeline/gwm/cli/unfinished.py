@@ -1,19 +1,19 @@
 """Keeps a command from using half the result of the job before it.
 
 The command waits as long as a job's state keeps changing, and refuses an output in which a job has died or lacks a
-part, and a training that has stopped. An output without any state counts as finished.
+part, one that has lost a shard, and a training that has stopped. An output without any state counts as finished.
 """
 
 import time
 from contextlib import suppress
 from typing import Any
 
-from gwm.common.console import printable, say, without_secrets
+from gwm.common.console import counted, printable, say, without_secrets
 from gwm.common.errors import GwmError
 from gwm.config import EvaluateConfig
 from gwm.engine.liveness import SECONDS_BETWEEN_LOOKS, SILENT_AFTER_S, running_elsewhere
 from gwm.extras.evaluate.unlabelled.kinds import unlabelled_kind
-from gwm.formats.dataset import kind_of
+from gwm.formats.dataset import Dataset, kind_of
 from gwm.formats.flow_reader import flow_dataset_urls
 from gwm.formats.job_states import FOLDER, JobState, inputs_url, read_states, state_url, unfinished_jobs
 from gwm.formats.output_kinds import KINDS
@@ -61,10 +61,14 @@ def wait_for_output(url: str, *, allow_unfinished: bool) -> bool:
     """
     jobs = _wait_for(url)
     unfinished = unfinished_jobs(jobs)
-    if not unfinished:
+    lost = () if unfinished else Dataset(url=url).lost_shards()
+    if not unfinished and not lost:
         return True
     record = read_record(url)
-    if damaged := [job for job in unfinished if job.state == "damaged"]:
+    if lost:
+        cause = f"is unfinished, because it has lost {counted(len(lost), 'shard')}"
+        finish, give_up = "run gwm verify --repair on it and then the command that made it", ""
+    elif damaged := [job for job in unfinished if job.state == "damaged"]:
         file = without_secrets(state_url(url, damaged[0].file))
         cause = f"may be unfinished, because the state of one of its jobs cannot be read ({file})"
         finish, give_up = "delete that file and run the job again", ""

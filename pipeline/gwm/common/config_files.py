@@ -21,7 +21,7 @@ from yaml.reader import ReaderError
 from gwm.common.console import DISTRIBUTION, printable
 from gwm.common.errors import GwmError
 from gwm.common.limits import MAX_CONFIG_BYTES, MAX_CONFIG_DEPTH, size_in_words
-from gwm.common.text import text_of, why_unreadable
+from gwm.common.text import NOT_TEXT, UNREADABLE, text_of
 from gwm_model.errors import first_line
 
 EXTENDS = "extends"
@@ -99,8 +99,8 @@ def _read_yaml(path: str) -> Any:
     if len(content) > MAX_CONFIG_BYTES:
         raise ValueError(TOO_LARGE)
     text = text_of(content)
-    if reason := why_unreadable(text):
-        raise ValueError(reason)
+    if "\0" in text:
+        raise ValueError(f"it {NOT_TEXT}")
     document = yaml.compose(text, yaml.BaseLoader)
     return document and _Expansion().value_of(document)
 
@@ -149,6 +149,8 @@ class _Expansion:
 
 def _text_of(node: Any) -> str | None:
     """Returns a scalar with the values of its variables. It is None for a null without quotation marks."""
+    if UNREADABLE in node.value:
+        raise _error_at(node, f"a value {NOT_TEXT}")
     try:
         text = VARIABLE.sub(lambda found: os.environ[found[1]], node.value)
     except KeyError as error:

@@ -1,18 +1,20 @@
-"""Turns the bytes of users' text files into text: UTF-8, UTF-16, UTF-32 or Windows-1252, with any line ending."""
+"""Turns the bytes of users' text files into text: UTF-8, UTF-16 or UTF-32, with any line ending.
+
+Other code pages cannot be told apart, so only their ASCII is read. Whoever uses a cell checks it for UNREADABLE.
+"""
 
 import codecs
 import io
 import json
-import re
 from typing import IO, Any, TextIO, cast
 
-UNREADABLE = "\udc00"
-"""Stands in the text for bytes that may mean several things. It is half a character, which no valid text has."""
-NOT_TEXT = "is neither Unicode nor Western European text; save the file as UTF-8"
+UNREADABLE = "\ufdd0"
+"""Stands for bytes that are not Unicode. Unlike U+FFFD, which captions from the web have, it is no character; and
+unlike the surrogates of `surrogateescape`, parsers of XML and YAML pass it on."""
+NOT_TEXT = "is not Unicode; save the file as UTF-8"
 """The end of a sentence about a line or a cell that has UNREADABLE."""
-WESTERN = re.compile(rb"(?<![\x80-\xff])[^\0-\x7f\x81-\x83\x8d\x8f\x90\x9d]{1,3}(?![\x80-\xff])")
-"""Matches up to three accents or signs of Windows-1252 among ASCII characters. Longer runs, and the bytes that are left
-out, come from other code pages, as of Cyrillic, Japanese or DOS, which cannot be told apart."""
+
+codecs.register_error(__name__, lambda error: (UNREADABLE, cast("UnicodeDecodeError", error).end))
 
 
 def open_text(file: IO[bytes]) -> TextIO:
@@ -33,14 +35,3 @@ def why_unreadable(text: str) -> str | None:
         return None
     line = text.count("\n", 0, min(places)) + 1
     return f"line {line} {NOT_TEXT}"
-
-
-def _as_windows_1252(error: UnicodeError) -> tuple[str, int]:
-    """Reads bytes that are not UTF-8 as Excel writes them. Returns their text, and where the decoder goes on."""
-    error = cast("UnicodeDecodeError", error)
-    if error.encoding == "utf-8" and (run := WESTERN.match(error.object, error.start)):
-        return run[0].decode("cp1252"), run.end()
-    return UNREADABLE, error.end
-
-
-codecs.register_error(__name__, _as_windows_1252)

@@ -41,7 +41,7 @@ class Claim(NamedTuple):
     held: Resources
     wanted: Resources
     is_starting: bool
-    """Whether it has workers that are not ready. Nobody can tell whether they hold their resources yet."""
+    """Whether it has workers that may hold their resources, but are not ready, and so are not counted in `held`."""
 
 
 def fits(amounts: Resources, room: Resources) -> bool:

@@ -172,7 +172,15 @@ class JobMark:
             self._shows_progress = last_run.state != "finished"
         # Taking over comes first, or a waiting command would find the other jobs unfinished, and none running.
         self._take_over(account.get("lacking"))
+        self._forget_lost_shards()
         self._write(state="finished", is_last=True, **account)
+
+    def _forget_lost_shards(self) -> None:
+        """Drops lost shards from the manifest if this is the output's only job, and so has made all that is needed."""
+        if self._earlier and self._inputs and self._inputs.output and not self._job.part:
+            is_alone = all(map(self._is_own, job_states.recorded_states(self.output)))
+            if is_alone and self._inputs.output.lost_shards():
+                self._inputs.output.rewrite_manifest()
 
     def _account_of_parts(self, inputs: "JobInputs") -> dict[str, Any]:
         """Returns the fields of a finished part's state: what it has listed, and which other parts lack results."""
@@ -182,15 +190,25 @@ class JobMark:
             values = {**self._kept_options, "versions": listed.versions_hash(number)}
             return digest(values)[: job_states.HASH_DIGITS]
 
-        parts = filter(self._is_own, job_states.recorded_states(self.output))
+        parts = [*filter(self._is_own, job_states.recorded_states(self.output))]
         up_to_date = {job.number for job in parts if job.listing == listing_of(job.number)}
         lacking = sorted(inputs.lacking_parts(apart_from=up_to_date))
+        follows = {job.run for job in self._earlier.values() if job.is_finished and self._is_own(job)}
+        meanwhile = [job.file for job in parts if job.is_finished and job.run not in follows]
+        if self._is_said_to_lack(meanwhile, listed.names_hash(own.number)) and inputs.are_as_processed():
+            follows.update(job.run for job in parts if job.file in meanwhile)
         return {
             "listing": listing_of(own.number),
             "names_hash": listed.names_hash(own.number),
             "lacking": {f"{number}/{own.num_parts}": listed.names_hash(number) for number in lacking},
-            "follows": [job.run for job in self._earlier.values() if job.is_finished and self._is_own(job)],
+            "follows": sorted(follows),
         }
+
+    def _is_said_to_lack(self, files: Iterable[str], names_hash: int) -> bool:
+        """Whether any of these states has listed other inputs for this part than those with this hash."""
+        part = str(self._job.part)
+        others = job_states.read_all(self.output, files)
+        return any((job.lacking or {}).get(part, names_hash) != names_hash for job in others)
 
     def _take_over(self, lacking: Collection[str] | None) -> None:
         """Deletes the states of earlier jobs that are pointless now that this one has found these parts `lacking`."""

@@ -6,6 +6,7 @@ dataset's autoscalers. Import it only if `ray_hooks.OF_POOLS` are there, and lis
 """
 
 import math
+import pkgutil
 import time
 from collections import deque
 from contextlib import suppress
@@ -28,6 +29,8 @@ from gwm.engine.waiting import Need, no_machine_error
 
 LOOKS_WATCHED = 30
 """A job keeps what it has wanted at any of so many latest looks, so a worker ends after an idle minute."""
+PROCESS_START_S = 10.0
+"""How long Ray may take to start the process of a worker that it has placed."""
 SETTING = "gwm_share"
 """The name under which a dataset's context carries its `Share` and its `Pool`."""
 
@@ -41,6 +44,12 @@ def keep_to_share(context: DataContext, pool: Pool | None, need: Need, task_cpus
     share = Share(need, Precedence.STATED_POOL if is_stated else Precedence.OTHER, task_cpus)
     context.set_config(SETTING, (share, pool))
     context.custom_execution_callback_classes = [*context.custom_execution_callback_classes, _Installer]
+
+
+def _has_process(first_call: Any) -> bool:
+    """Whether Ray has started a process for the worker that has this call before it."""
+    worker = pkgutil.resolve_name("ray._private.state:actors")(first_call.task_id().actor_id().hex())
+    return bool(worker and worker["Pid"])
 
 
 class _Installer(ExecutionCallback):
@@ -181,6 +190,7 @@ class _Resizer(_ShareKeeper):
         self._size: int = self._workers.current_size()
         """The number of workers that the pool is to have."""
         self._wanted_workers = deque[int]([self._size], maxlen=LOOKS_WATCHED)
+        self._grew_at_s = time.monotonic()
 
     def can_add_input(self, op: Any) -> bool:
         """Whether a stage may start a task. While a pool is too large, it gets fewer tasks than it has workers.
@@ -197,6 +207,8 @@ class _Resizer(_ShareKeeper):
         if change := (self._size if self._has_work_left() else 0) - self._workers.current_size():
             starting = {*self._workers.get_pending_actor_refs()}
             self._workers.scale(ActorPoolScalingRequest(delta=change, force=True))
+            if change > 0:
+                self._grew_at_s = time.monotonic()
             # Ray Data only forgets a worker that has not started. Its first call would keep it waiting for a machine.
             for first_call in starting.difference(self._workers.get_pending_actor_refs()):
                 ray.cancel(first_call)
@@ -212,12 +224,18 @@ class _Resizer(_ShareKeeper):
             "CPU": max(self._most_cpus_wanted(), num_workers * pool.num_cpus + share.task_cpus),
             "GPU": num_workers * pool.num_gpus,
         }
-        is_starting = self._workers.num_pending_actors() > 0
-        is_blocked = is_starting and held["GPU"] + share.starting_gpus < pool.num_gpus / 2
+        is_pending = self._workers.num_pending_actors() > 0
+        is_starting = is_pending and self._may_be_placed()
+        is_blocked = is_pending and held["GPU"] + share.starting_gpus < pool.num_gpus / 2
         share.renew(held, pool.within_limits(wanted), is_starting=is_starting, is_blocked=is_blocked)
         self._size = (
             0 if share.gives_way else min(num_workers, pool.room_beside(share.task_cpus, share.resources))
         )
+
+    def _may_be_placed(self) -> bool:
+        """Whether a worker that is not ready may hold its resources: it has a process, or has just been asked for."""
+        is_new = time.monotonic() - self._grew_at_s < PROCESS_START_S
+        return is_new or any(map(_has_process, self._workers.get_pending_actor_refs()))
 
     def _most_workers_wanted(self) -> int:
         """Notes how many workers the running and the queued tasks need, and returns the most of the latest looks."""

@@ -46,6 +46,7 @@ class Hooks(NamedTuple):
 OF_POOLS = Hooks(
     "Ray alone decides what this job gets, which may be more or less than its share of the cluster",
     (
+        "ray._private.state:actors",
         "ray.experimental.internal_kv:_internal_kv_del",
         "ray.experimental.internal_kv:_internal_kv_get",
         "ray.experimental.internal_kv:_internal_kv_list",

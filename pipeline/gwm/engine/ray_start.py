@@ -200,7 +200,11 @@ def _join(cluster: str) -> None:
             address=cluster, runtime_env={key: value for key, value in runtime_env.items() if value} or None
         )
     except (RayError, ConnectionError, TimeoutError, RuntimeError, ValueError) as error:
-        raise GwmError(f"Cannot join the Ray cluster at {cluster}: {first_line(error)}.") from error
+        has_token = os.environ.get("RAY_AUTH_MODE") == "token"
+        advice = "check RAY_AUTH_TOKEN" if has_token else "set RAY_AUTH_MODE=token and RAY_AUTH_TOKEN"
+        raise GwmError(
+            f"Cannot join the Ray cluster at {cluster}: {first_line(error)}. If it demands a token, {advice}."
+        ) from error
 
 
 def _spin_waits() -> dict[str, str]:

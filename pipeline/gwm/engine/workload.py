@@ -1,12 +1,14 @@
 """Estimates how much work a job has left, which decides whether starting Ray is worth its time."""
 
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cache
 from itertools import islice
 
 import joblib
 
+from gwm.common.errors import GwmError
 from gwm.common.torch_setup import has_driver
 from gwm.config import PrepareConfig, SegmentConfig
 from gwm.engine.job import Job
@@ -96,7 +98,8 @@ def are_few(sources: Iterable[Source]) -> bool:
         elif source.size_bytes is not None:
             num_bytes += source.size_bytes
         elif storage.is_local(source.url) and not storage.is_folder(source.url):
-            num_bytes += storage.size_bytes(source.url)
+            with suppress(GwmError):  # a missing file fails by itself, when its turn comes
+                num_bytes += storage.size_bytes(source.url)
         else:
             return False
         if photographs > FEW_PHOTOGRAPHS or num_bytes > most_bytes:

@@ -174,6 +174,10 @@ class Dataset:
         folders = self._folders(has_quarantine=not retry)
         return Manifest(rows=chain(self._known_rows(folders), self._new_rows(folders, deletes=False)))
 
+    def lost_shards(self) -> set[str]:
+        """Returns the units whose shards something other than gwm has deleted. Ask only while no job is running."""
+        return manifest.units_apart_from(self.url, (unit_of(url) for url, _ in self.shard_sizes()))
+
     def rewrite_manifest(self) -> None:
         """Compacts the manifest (the index of finished work) into one file, dropping the rows of deleted work units."""
         deque(self._updated_rows(merges=True), maxlen=0)

@@ -87,7 +87,7 @@ class JobState:
     """For a finished part: the other parts for which it has listed inputs without results, each with the `names_hash`
     of all that it has listed for them. While this is None, the parts without a state count as lacking."""
     follows: Sequence[str] = ()
-    """For a finished part: the runs of its job that had finished before it started, whose `lacking` it overrules."""
+    """For a finished part: the runs of its job that ended before its last listing, whose `lacking` it overrules."""
     unfinished_inputs: Sequence[str] = ()
     """The unfinished outputs that it has taken with `allow_unfinished`."""
     progress: Mapping[str, Any] = field(default_factory=dict)
@@ -169,6 +169,13 @@ def write_state(output: str, job: JobState) -> JobState:
 def delete_states(output: str, jobs: Iterable[Outline]) -> None:
     """Deletes the files of these jobs."""
     ownership.delete_all((state_url(output, job.file) for job in jobs), ownership.proven)
+
+
+def reopen(output: str) -> None:
+    """Marks all of an output's finished jobs as interrupted, because it is to lose results of one of them."""
+    for job in read_states(output):
+        if job.state == "finished":
+            write_state(output, replace(job, state="interrupted", listing=""))
 
 
 def recorded_states(output: str) -> list[Outline]:

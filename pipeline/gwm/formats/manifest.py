@@ -23,6 +23,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from gwm.common.errors import GwmError, UnitError
@@ -298,7 +299,9 @@ def read_shard_entry(shard_url: str, num_bytes: int) -> ShardEntry | None:
             return entry if entry.source else None  # our shards name theirs
     if not is_unit(unit_of(shard_url)):
         return None
-    raise GwmError(f"{shard_url} is damaged: delete it and run the command again.") from problem
+    raise GwmError(
+        f"{shard_url} is damaged: gwm verify --repair removes it, and its job then makes it again."
+    ) from problem
 
 
 def list_parts(url: str) -> dict[str, int]:
@@ -329,6 +332,25 @@ def newest_rows(url: str, parts: Mapping[str, int] | None = None) -> Iterator[pa
                 yield from () if content is None else _batches(content)
         if has_lost:  # another job has just put the parts together
             sizes = list_parts(url)
+
+
+def units_apart_from(url: str, units_listed: Iterable[str]) -> set[str]:
+    """Returns the units that have a shard by the manifest, but are not among these. Damaged parts are skipped."""
+    known = pa.array(units_listed, pa.string())
+    units = set[str]()
+    for part in list_parts(url):
+        with (
+            suppress(pa.ArrowException, OSError, UnitError, KeyError),
+            present(part),
+            storage.open_read(part) as file,
+        ):
+            rows = pq.ParquetFile(file).read(["unit", "num_rows"], use_threads=False)
+            for row in rows.filter(pc.invert(pc.is_in(rows["unit"], known))).to_pylist():
+                if row["num_rows"]:
+                    units.add(row["unit"])
+                else:  # it was removed since, went into quarantine or was skipped
+                    units.discard(row["unit"])
+    return units
 
 
 def _batches(part: bytes | str) -> Iterator[pa.RecordBatch]:

@@ -2,6 +2,7 @@
 
 import math
 import re
+import reprlib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache
@@ -66,7 +67,21 @@ TIME = r"(?:\d{1,9}(?::\d\d?){1,2}(?:\.\d*)?|(?:\d{1,9}(?:\.\d*)?|\.\d+)(?:[eE](
 """The pattern of a time: MM:SS or HH:MM:SS with an optional fraction, or seconds, also as NumPy writes them (5e-01)."""
 COUNT = re.compile(r"\d{1,12}(?:\.\d{1,2}|\.\d{4,}|(?:\.\d*)?[eE]\+?\d\d?)?")
 """Matches frames and milliseconds, also as pandas and NumPy write them, but not 1.000, which may be a thousand."""
-UNREADABLE = (math.nan, math.nan)
+THOUSANDS = re.compile(r"[1-9]\d{0,2},\d{3}")
+"""Matches seconds such as 1,200, whose comma may be a decimal one, or may separate thousands."""
+FORMS: Mapping[Unit, str] = {
+    "seconds": "seconds without a mark between thousands, or HH:MM:SS.mmm",
+    "milliseconds": "milliseconds without a mark between thousands",
+    "frames": "whole numbers of frames without a mark between thousands",
+}
+
+
+class RowWithDecimalCommas(dict[str, object]):
+    """A row of a table with semicolons, which spreadsheets write only where the comma is the decimal mark."""
+
+
+class _BadClipError(ValueError):
+    """A row gives no clip. The message continues "the row has"."""
 
 
 def check_clip_column(column: str | None, headings: Sequence[str]) -> None:
@@ -76,16 +91,22 @@ def check_clip_column(column: str | None, headings: Sequence[str]) -> None:
         raise GwmError(printable(f"decode.clip_column={column}, but {found}."))
 
 
-def clips_of(video: Source, row: Mapping[str, object], column: str | None) -> Iterator[Source]:
-    """Yields an input per clip in a list file's row, named like `walk.mp4/1.5-4.mp4`, or else the whole video.
+def clips_of(video: Source, row: Mapping[str, object], column: str | None, number: int) -> Iterator[Source]:
+    """Yields an input per clip in a list's row, named like `walk.mp4/1.5-4.mp4`, or else the whole video.
 
-    Raises GwmError if the row has a start, but its list has no column for the end.
+    A row with a bad time gives one input with a `fault`. Raises GwmError if the row, which has this `number`, has a
+    start, but its list has no column for the end.
     """
-    spans = () if column == WHOLE_VIDEOS else _spans(row, column)
-    if not spans:
-        yield video
     if (suffix := suffix_of(video.url)) not in VIDEO_SUFFIXES:
         suffix = ".mp4" if video.kind == "video" else FRAMES_SUFFIX
+    try:
+        spans = () if column == WHOLE_VIDEOS else _spans(row, column)
+    except _BadClipError as error:
+        fault = f"the list's row {number} has {error}; decode.clip_column={WHOLE_VIDEOS} reads whole videos"
+        yield replace(video, name=f"{video.name}/row-{number}{suffix}", span_s=(0, 0), fault=fault)
+        return
+    if not spans:
+        yield video
     for span in spans:
         unit, ends = ("frames-", (span.start, span.stop)) if isinstance(span, FrameSpan) else ("", span)
         times = "-".join(f"{each:.3f}".rstrip("0").rstrip(".") for each in ends)
@@ -110,14 +131,18 @@ def _spans(row: Mapping[str, object], chosen: str | None) -> Sequence[Span]:
     if chosen or not filled:
         return []
     sides = _sides((*cells,), (*filled,))
-    return [_span_between(sides, filled)] if sides else []
+    return [_span_between(sides, filled, isinstance(row, RowWithDecimalCommas))] if sides else []
 
 
 def _listed_spans(cell: object) -> Sequence[Span]:
     plain = re.sub(r"dtype=\w+|np\.float\d+|array", "", str(cell))
     times = [_seconds(each[0]) for each in islice(re.finditer(TIME, plain), 2 * MAX_ROW_CLIPS + 1)]
+    if len(times) > 2 * MAX_ROW_CLIPS:
+        raise _BadClipError(f"over {MAX_ROW_CLIPS:,} clips")
     if len(times) % 2 or re.sub(rf"{TIME}|[][(),;'\"\s]", "", plain):
-        return [UNREADABLE]  # also with over MAX_ROW_CLIPS
+        raise _BadClipError(
+            f"the clips {reprlib.repr(cell)}, which are not pairs of times such as [[0, 1.5]]"
+        )
     return [*zip(times[::2], times[1::2], strict=True)]
 
 
@@ -149,11 +174,15 @@ def _rank(start: _Column, end: _Column, filled: Sequence[str]) -> tuple[bool, bo
     return end.name not in filled, end.role == "duration", start.spelling != end.spelling
 
 
-def _span_between(sides: Sequence[_Column], filled: Mapping[str, object]) -> Span:
+def _span_between(sides: Sequence[_Column], filled: Mapping[str, object], has_decimal_commas: bool) -> Span:
     """Returns the clip that these columns give. An empty cell stands for the video's start or end."""
     names, unit = " and ".join(column.name for column in sides), sides[0].unit
     _say_used(f"the columns {names} give" if sides[1:] else f"the column {names} gives", unit)
-    values = {column.role: _number(filled[column.name], unit) for column in sides if column.name in filled}
+    values = {
+        column.role: _number(filled[column.name], column, has_decimal_commas)
+        for column in sides
+        if column.name in filled
+    }
     start = values.get("start", 0.0)
     if "duration" in values:
         end = start + values["duration"]
@@ -173,13 +202,16 @@ def _say_used(which: str, unit: Unit) -> None:
     )
 
 
-def _number(cell: object, unit: Unit) -> float:
-    """Parses a cell, accepting a decimal comma as many spreadsheets write it. NaN if it is invalid."""
-    text = str(cell).strip().replace(",", ".")
-    if unit == "seconds":
-        return _seconds(text) if re.fullmatch(TIME, text) else math.nan
-    number = float(text) if COUNT.fullmatch(text) else math.nan
-    return number if unit == "milliseconds" or number.is_integer() else math.nan
+def _number(cell: object, column: _Column, has_decimal_commas: bool) -> float:
+    """Parses a cell, which may have a decimal comma. Raises _BadClipError if it is invalid or ambiguous."""
+    written = str(cell).strip()
+    text = written.replace(",", ".")
+    if column.unit == "seconds":
+        if re.fullmatch(TIME, text) and (has_decimal_commas or not THOUSANDS.fullmatch(written)):
+            return _seconds(text)
+    elif COUNT.fullmatch(text) and (column.unit == "milliseconds" or float(text).is_integer()):
+        return float(text)
+    raise _BadClipError(f"the {column.name} {reprlib.repr(written)}, but gwm needs {FORMS[column.unit]}")
 
 
 def _seconds(text: str) -> float:

@@ -106,9 +106,9 @@ class Source:
     row_hash: int = field(default=0, compare=False)
     """A hash of what a list or a metadata file says of the input, which shows a correction; 0 if it says nothing."""
     span_s: Span | None = None
-    """The clip that a list row selects; with NaN if it cannot be parsed."""
+    """The clip that a list row selects; it is empty if the row has a `fault`."""
     fault: str = ""
-    """Why the input fails although its file may be intact: its `keep_columns` cannot be read."""
+    """Why the input fails although its file may be intact: its clip or its `keep_columns` cannot be read."""
     metadata: tuple[str, ...] = ()
     """For an archive, the URLs of the metadata files in and above its folder, nearest first."""
 

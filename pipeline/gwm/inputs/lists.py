@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
-from itertools import islice
+from itertools import count, islice
 from pathlib import Path
 
 import numpy as np
@@ -99,7 +99,7 @@ class ListedSources:
 
         `reach` limits where entries may point. It is None for gwm's own URLs, which were already checked.
         """
-        rows, below = iter(rows), storage.path_from(folder, root)
+        rows, below, numbers = iter(rows), storage.path_from(folder, root), count(1)
         while some := [_located(row, folder, below, reach) for row in islice(rows, READ_AT_ONCE)]:
             kinds, sources = self._kinds([*dict.fromkeys(url for url, _, _ in some)]), list[Source]()
             for url, name, (entry, row) in some:
@@ -114,18 +114,22 @@ class ListedSources:
                     version=_version_on_disk(url, kinds[url]),
                     row_hash=hash_of(own_key, columns) if is_described else 0,
                 )
-                sources += self._parts_of(source, row)
+                sources += self._parts_of(source, row, next(numbers))
             distinct = self._distinct(sources)
             if len(distinct) < len(sources) and reach:
                 say_once(REPEATED)
             yield from distinct
 
-    def _parts_of(self, source: Source, row: Mapping[str, object]) -> list[Source]:
+    def _parts_of(self, source: Source, row: Mapping[str, object], number: int) -> list[Source]:
         """Returns the clips that a row selects, or else its whole input. For clips, a TIFF is always one video."""
         if source.kind == "archive" and suffix_of(source.url) in TIFF_SUFFIXES:
-            clips = [*clips_of(replace(source, kind="video"), row, self.clip_column)]
+            clips = [*clips_of(replace(source, kind="video"), row, self.clip_column, number)]
             return [source] if self.archives and clips[0].span_s is None else clips
-        return [*clips_of(source, row, self.clip_column)] if source.kind in ("video", "frames") else [source]
+        return (
+            [*clips_of(source, row, self.clip_column, number)]
+            if source.kind in ("video", "frames")
+            else [source]
+        )
 
     def _distinct(self, sources: Sequence[Source]) -> list[Source]:
         """Returns the first row of each input, and under new names its later rows with another key or other columns."""

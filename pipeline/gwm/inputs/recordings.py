@@ -13,7 +13,7 @@ from gwm.inputs.repeats import without_row
 
 T = TypeVar("T")
 
-CLIP = re.compile(r"(.+)/(?:frames-)?(?:[\d.]+|nan)-(?:[\d.]+|inf|nan)(\.\w+)", re.DOTALL)
+CLIP = re.compile(r"(.+)/(?:(?:frames-)?[\d.]+-(?:[\d.]+|inf)|row-\d+)(\.\w+)", re.DOTALL)
 """Matches the name that `clip_lists.clips_of` gives a clip; the groups are its video and its suffix."""
 ON_THE_WEB = re.compile(r"[\w.-]+(?:\.[a-z]{2,}|:\d+)/.")
 """Matches a name that begins with a host. The address of a video may have no suffix."""

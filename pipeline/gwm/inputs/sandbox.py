@@ -34,10 +34,11 @@ from typing import IO, ParamSpec, TypeVar, cast
 import numpy as np
 import numpy.typing as npt
 
-from gwm.common.console import say_once
+from gwm.common.console import say, say_once
 from gwm.common.errors import UnitError
 from gwm.config import DecodeLimits
 from gwm.inputs.reach import TRUST_VARIABLE
+from gwm.io import retries
 from gwm.io.retries import ANSWERED_VARIABLE, answered
 from gwm_model.image_io.estimated_range import is_given
 
@@ -257,7 +258,9 @@ def _answer(child: Child, call: bytes, memory: _Memory) -> Answer:
     calls, answers = cast("IO[bytes]", child.stdin), cast("BufferedReader", child.stdout)
     calls.write(call)
     calls.flush()
-    message, sizes = pickle.load(answers)  # noqa: S301
+    while isinstance(received := pickle.load(answers), str):  # noqa: S301
+        say(received)  # a warning that cannot wait for the answer
+    message, sizes = received
     arrays = [*map(memory.take, sizes)]
     if any(answers.readinto(array.data) < array.nbytes for array in arrays):
         raise EOFError
@@ -303,6 +306,7 @@ def _answer_calls(calls: BufferedReader, answers: IO[bytes], max_bytes: int) -> 
     is_limited = False
     collector = _NoteCollector()
     logging.getLogger(NOTES_LOGGER).addHandler(collector)
+    retries.warn = partial(_send_warning, answers)
     while calls.peek(1):
         timeout_s, function = pickle.load(calls)  # noqa: S301
         if not is_limited:  # what was imported until now does not count
@@ -326,6 +330,11 @@ def _answer_calls(calls: BufferedReader, answers: IO[bytes], max_bytes: int) -> 
 def _lacks_memory(error: Exception) -> bool:
     is_of_system = isinstance(error, ImportError | OSError)
     return isinstance(error, MemoryError) or (is_of_system and NO_MEMORY.search(str(error)) is not None)
+
+
+def _send_warning(answers: IO[bytes], warning: str) -> None:
+    answers.write(pickle.dumps(warning))
+    answers.flush()
 
 
 def _send(answer: Answer, answers: IO[bytes]) -> None:

@@ -117,6 +117,8 @@ def _text_rows(
         for number, (entry, row) in enumerate(
             text_rows(file, shown(url), suffix_of(url), wanted, clip_column), 1
         ):
+            if number == 1 and not "".join(columns).isascii() and any(map(is_unreadable, row)):
+                raise UnitError(f"its header {NOT_TEXT}")
             for name, cell in (("file name", entry), *cells_named(columns, row).items()):
                 if is_unreadable(cell):
                     raise UnitError(f"the {name} in its row {number} {NOT_TEXT}")

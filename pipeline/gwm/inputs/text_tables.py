@@ -13,7 +13,7 @@ from gwm.common.errors import UnitError
 from gwm.common.limits import MAX_LIST_COLUMNS, MAX_ROW_CHARACTERS, MAX_ROW_DEPTH
 from gwm.common.text import NOT_TEXT, open_text
 from gwm.inputs.clip_lists import COLUMNS as CLIP_COLUMNS
-from gwm.inputs.clip_lists import check_clip_column
+from gwm.inputs.clip_lists import RowWithDecimalCommas, check_clip_column
 from gwm.inputs.delimited import Shape
 from gwm.inputs.file_column import LIST_COLUMNS, chosen_column, likeliest_column, names_a_file
 from gwm.inputs.headings import cells_named, headings_for
@@ -143,7 +143,11 @@ def _table_rows(
                 f"{delimiter!r} in it needs quotation marks."
             )
         if row != names:  # tables that were joined repeat their header
-            yield row[column] if column < len(row) else None, no_clip | dict(zip(names, row, strict=False))
+            cells = no_clip | dict(zip(names, row, strict=False))
+            yield (
+                row[column] if column < len(row) else None,
+                RowWithDecimalCommas(cells) if delimiter == ";" else cells,
+            )
 
 
 def _layout(samples: Mapping[str, Cells], suffix: str, wanted: str | None) -> tuple[str, int] | None:

@@ -61,6 +61,8 @@ ANSWERED_VARIABLE = "_GWM_ANSWERED"
 _answered = {*os.environ.get(ANSWERED_VARIABLE, "").split()}
 """Servers that have answered."""
 _last_said = -float("inf")
+warn: Callable[[str], None] = say
+"""Tells the user of a wait. A decoding subprocess, which has no terminal, replaces it."""
 
 
 def answered() -> str:
@@ -117,4 +119,4 @@ def _say_waiting(server: str, error: Exception) -> None:
         _last_said = time.monotonic()
         reason = server_code(error) or type(error).__name__
         minutes = GIVE_UP_AFTER_S / 60
-        say(f"gwm: {server} is unavailable ({reason}); trying again for up to {minutes:.0f} minutes.")
+        warn(f"gwm: {server} is unavailable ({reason}); trying again for up to {minutes:.0f} minutes.")

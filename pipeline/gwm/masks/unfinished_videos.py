@@ -64,7 +64,15 @@ def _unfinished(job: Job[SegmentConfig], inputs: JobInputs) -> list[Input]:
         return []
     retry = job.config.retry_quarantined
     manifest = inputs.take_up(job.output, retry=True) if retry else inputs.manifest()
-    reconciler = Reconciler(job.config, job.output, manifest, retry=retry, may_delete=True, is_dry=False)
+    reconciler = Reconciler(
+        job.config,
+        job.output,
+        manifest,
+        retry=retry,
+        may_delete=True,
+        before_deleting=inputs.on_work,
+        is_dry=False,
+    )
     works = [
         reconciler.reconcile_video(source, max_units=None)
         for source in reconciler.reconcile_unchanged_images(sources)

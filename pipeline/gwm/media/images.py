@@ -98,7 +98,7 @@ def read_frame(url: str, height_px: int, width_px: int) -> tuple[Image, Size]:
 
 def read_downscaled(url: str) -> tuple[bytes, Size]:
     """The downscaled image as a JPEG, and the original height and width; UnitError if it cannot be read."""
-    (downscaled,), size_px, _ = downscale_fetched((url, None), [Downscaler()])
+    (downscaled,), size_px, *_ = downscale_fetched((url, None), [Downscaler()])
     return encode_image(as_pixels(downscaled)), size_px
 
 

@@ -17,7 +17,6 @@ from av.video.reformatter import VideoReformatter
 from av.video.stream import VideoStream
 
 from gwm.common.errors import GwmError, UnitError
-from gwm.common.limits import MAX_ROW_CLIPS
 from gwm.common.text import text_of
 from gwm.inputs.files import frames_in_archive, open_input, present
 from gwm.inputs.frame_names import frames_among, is_reordered
@@ -68,12 +67,9 @@ def probe(source: Source) -> VideoIndex:
 def _probe_clip(source: Source, span: Span) -> VideoIndex:
     start, end = (span.start, span.stop) if isinstance(span, FrameSpan) else span
     if not start < end:
-        form = (
-            "as whole numbers of frames" if isinstance(span, FrameSpan) else "in seconds or as HH:MM:SS.mmm"
-        )
         raise UnitError(
-            f"the row of {source.name} has no start before an end, {form}, or it has over {MAX_ROW_CLIPS:,} clips; "
-            "decode.clip_column=none reads whole videos"
+            source.fault
+            or f"the row of {source.name} has no start before its end; decode.clip_column=none reads whole videos"
         )
     index = probe(replace(source, span_s=None))
     if isinstance(span, FrameSpan):

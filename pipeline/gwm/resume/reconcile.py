@@ -35,6 +35,7 @@ class Reconciler:
         *,
         retry: bool,
         may_delete: bool,
+        before_deleting: Callable[[], None],
         is_dry: bool,
     ) -> None:
         """Prepares for one listing.
@@ -45,6 +46,7 @@ class Reconciler:
             manifest: its index of finished inputs.
             retry: whether images and frames without a mask are tried again.
             may_delete: whether any result may be deleted.
+            before_deleting: marks the output as unfinished, so that a kill cannot leave it finished without a result.
             is_dry: whether this is a dry run, which corrects no rows.
         """
         self._spec = config.videos if isinstance(config, PrepareConfig) else config.images
@@ -52,6 +54,7 @@ class Reconciler:
         self._output = output
         self._manifest = manifest
         self._may_delete = may_delete
+        self._before_deleting = before_deleting
         self._is_dry = is_dry
         frames = config.frames if isinstance(config, SegmentConfig) else None
         self.finished = FinishedInputs(output, manifest, retry=retry, frames=frames)
@@ -171,7 +174,8 @@ class Reconciler:
         for name in gone_names:
             self._removals.schedule_result(name, missing.entry)
         is_image_chunk = not missing.entry.video_units
-        if is_image_chunk:
+        if is_image_chunk and gone_names:
+            self._before_deleting()
             delete_image_files(gone_names, self._output)
         return {name_hash(name) for name in gone_names}
 
@@ -180,7 +184,8 @@ class Reconciler:
         shards_to_correct = self._manifest.take_described()
         if shards_to_correct and not self._is_dry:
             correct_rows(self._output, shards_to_correct, self._manifest)
-        if self._may_delete:
+        if self._may_delete and self._removals.has_any:
+            self._before_deleting()
             self._removals.delete_scheduled()
         self._removals.clear_schedule()
 

@@ -32,10 +32,13 @@ class Removals:
         """Schedules the deletion of the PNG mask and the cut-out of an image whose row is scheduled too."""
         self._image_files.append(name)
 
+    @property
+    def has_any(self) -> bool:
+        """Whether anything is scheduled."""
+        return bool(self._whole_units or self._image_rows)
+
     def delete_scheduled(self) -> None:
         """Deletes the scheduled results. Files go before rows, so that a rerun finds what a kill has left."""
-        if not self._whole_units and not self._image_rows:
-            return
         self._delete_files()
         self._delete_rows()
 

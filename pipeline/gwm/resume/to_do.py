@@ -95,7 +95,7 @@ class JobInputs:
         self.processed = self._by_part
         """The same for the listing whose inputs the job has processed."""
         self.on_work: Callable[[], None] = lambda: None
-        """What is called whenever an input proves to need work, before anything is done about it."""
+        """What is called whenever an input proves to need work, before anything is done or deleted."""
         self._has_moved = False
 
         if output is None:
@@ -167,6 +167,15 @@ class JobInputs:
             elif own := batch.where(is_own):
                 yield own
         self._by_part = listing
+
+    def are_as_processed(self) -> bool:
+        """Lists the inputs of all parts again, and returns whether they are still those that this job has listed."""
+        listing = PartListing(self._part, self._num_parts)
+        with suppress(GwmError):  # the inputs may be gone by now
+            for batch in _in_batches(self._found()):
+                listing.add(batch)
+        parts = range(1, self._num_parts + 1)
+        return all(listing.names_hash(part) == self.processed.names_hash(part) for part in parts)
 
     def lacking_parts(self, apart_from: Collection[int]) -> set[int]:
         """Returns the numbers of the other parts for which this job has listed inputs without results or failures."""
@@ -378,7 +387,13 @@ class JobInputs:
         self._watch(manifest)
         clips_allowed = self.clips_allowed(manifest)
         reconciler = Reconciler(
-            self.config, dataset, manifest, retry=retry, may_delete=tidy, is_dry=self.is_dry
+            self.config,
+            dataset,
+            manifest,
+            retry=retry,
+            may_delete=tidy,
+            before_deleting=self.on_work,
+            is_dry=self.is_dry,
         )
         collector = WorkCollector(self.config, reconciler, clips_allowed, checks_keys=tidy)
 

@@ -12,7 +12,7 @@ import pyarrow.parquet as pq
 
 from gwm.common.console import Progress, print_result
 from gwm.common.errors import GwmError
-from gwm.formats import layouts, manifest, ownership
+from gwm.formats import job_states, layouts, manifest, ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.input_index import Manifest
 from gwm.formats.manifest import READERS, ShardEntry, is_unit, shard_entry, unit_of
@@ -33,6 +33,7 @@ OURS = re.compile(
 """Paths that gwm writes into a dataset."""
 ABANDONED_AFTER_S = 600.0
 """A temporary file older than this is abandoned: writing one takes only seconds."""
+MISSING = "missing, though the manifest lists it"
 QUARANTINE_KEYS = frozenset({"unit", "source", "stage", "reason", "traceback", "attempts", "inputs"})
 """The keys that every failure report has."""
 
@@ -67,6 +68,8 @@ def verify(url: str, *, repair: bool = False) -> list[str]:
     for problem in problems:
         print_result(f"{problem.url}: {problem.reason}\n")
     if repair:
+        if any(map(_costs_results, problems)):
+            job_states.reopen(dataset.url)
         problems = _remove_bad_files(dataset, problems)
     if repair or not problems:
         if not dataset.record.is_closed:
@@ -103,8 +106,7 @@ def _check_shards(dataset: Dataset, parts: Sequence[str]) -> tuple[list[ShardEnt
             if is_intact and isinstance(found, ShardEntry):
                 entries.append(_with_listed_versions(found, listed))
             progress.advance()
-    reason = "missing, though the manifest lists it"
-    problems.extend(Problem(dataset.shard_url(unit), reason, "rewrite the manifest") for unit in expected)
+    problems.extend(Problem(dataset.shard_url(unit), MISSING, "rewrite the manifest") for unit in expected)
     return entries, problems
 
 
@@ -122,6 +124,12 @@ def _print_totals(url: str, entries: Sequence[ShardEntry], num_problems: int) ->
     counts = f"{totals.num_shards} shards, {totals.num_rows} rows, {totals.num_bytes} bytes"
     state = f"{num_problems} files that are not gwm's left alone" if num_problems else "all well"
     print_result(f"{url}: {counts}, {state}\n")
+
+
+def _costs_results(problem: Problem) -> bool:
+    """Whether a shard is gone, or will be after the repair."""
+    is_shard = PurePosixPath(problem.url).match("shards/*.parquet")
+    return problem.reason == MISSING or (is_shard and problem.remedy == "remove")
 
 
 def _remove_bad_files(dataset: Dataset, problems: list[Problem]) -> list[Problem]:

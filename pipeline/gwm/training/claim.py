@@ -70,6 +70,7 @@ def claiming(group: WorkerGroup) -> Iterator[None]:
             with suppress(Exception):  # the training itself reports a cluster that is gone
                 renew_claim(share, group)
             is_over.wait(SECONDS_BETWEEN_LOOKS)
+        share.leave()  # a slow renewal may have written the claim again, after the training had withdrawn it
 
     renewer = Thread(target=keep_renewing, name="gwm-claim", daemon=True)
     renewer.start()

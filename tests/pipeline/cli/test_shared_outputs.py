@@ -5,7 +5,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -15,7 +15,9 @@ import pytest
 from gwm.cli import status, unfinished
 from gwm.cli.main import main
 from gwm.common.errors import GwmError
+from gwm.engine.marking import JobMark
 from gwm.engine.progress import UnitTotals
+from gwm.engine.workload import Workload
 from gwm.formats.dataset import Dataset
 from gwm.formats.job_states import delete_states, read_states, write_state
 from gwm.formats.manifest import name_hash
@@ -164,6 +166,84 @@ def test_a_part_finds_a_video_of_another_that_is_half_done(project: Project) -> 
     assert "with part=2/2 has yet to run" in project.refusal()
 
 
+@pytest.mark.parametrize("is_repaired", [False, True])
+def test_an_output_that_has_lost_a_shard_is_unfinished_until_its_job_has_run(
+    anywhere: Project, is_repaired: bool
+) -> None:
+    assert anywhere.prepare("a") == 0
+    shard = next(Dataset(url=anywhere.flow).shards())
+    filesystem, path = storage.open_filesystem(shard)
+    filesystem.rm_file(path)
+    assert "it has lost 1 shard" in anywhere.refusal()
+    if is_repaired:
+        assert main(["verify", anywhere.flow, "--repair"]) == 0
+        assert "was interrupted" in anywhere.refusal()
+    assert anywhere.prepare("a") == 0
+    assert not anywhere.refusal()
+
+
+def test_a_repair_that_removes_a_shard_leaves_the_output_unfinished(project: Project) -> None:
+    assert project.prepare("a") == 0
+    os.truncate(next(Dataset(url=project.flow).shards()), 500)
+    assert main(["verify", project.flow, "--repair"]) == 0
+    assert "was interrupted" in project.refusal()
+
+
+def test_a_lost_shard_whose_video_is_gone_is_forgotten_by_a_rerun(project: Project) -> None:
+    assert project.prepare("a") == 0
+    flow = Dataset(url=project.flow)
+    name = flow.entries()[0].source
+    (project.folder / "videos/a" / name).unlink()
+    for entry in flow.entries():
+        if entry.source == name:
+            Path(flow.shard_url(entry.unit)).unlink()
+    assert project.prepare("a") == 0
+    assert not project.refusal()
+
+
+@pytest.mark.parametrize("change", ["replaced", "pruned"])
+def test_an_output_is_marked_before_it_loses_masks(
+    change: str, project: Project, tiny_model: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    words = ["segment", f"{project.folder}/videos/a", project.flow, f"model={tiny_model}", "prune=true"]
+    assert main(words) == 0
+    video = min((project.folder / "videos/a").iterdir())
+    video.unlink()
+    if change == "replaced":
+        project.add_video(f"a/{video.name}")
+    monkeypatch.setattr(Workload, "left_of", lambda *_: Workload(is_small=lambda: True))  # as on a cluster
+    states = []
+    remove = Dataset.remove
+    monkeypatch.setattr(Dataset, "remove", lambda *given: states.append(project.states()) or remove(*given))
+    assert main(words) == 0
+    assert states == [["running"]]
+
+
+def test_a_part_that_has_listed_later_is_complete_although_the_other_ended_first(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    new = next(f"{number}.mp4" for number in range(10, 99) if name_hash(f"{number}.mp4") % 2)
+    assert project.prepare("a", "part=1/2") == 0
+    (first,) = read_states(project.flow)
+    running = write_state(project.flow, replace(first, state="running"))
+    project.add_video(f"a/{new}")
+    finish = JobMark.finish
+
+    def finish_second(mark: JobMark) -> None:
+        write_state(project.flow, replace(first, file=running.file))
+        finish(mark)
+
+    monkeypatch.setattr(JobMark, "finish", finish_second)
+    assert project.prepare("a", "part=2/2") == 0
+    assert not project.refusal()
+
+
+def test_a_row_of_totals_in_a_list_fails_alone(project: Project) -> None:
+    (project.folder / "videos/list.csv").write_text("path,duration\nb/6.mp4,1\nTotal,1\n")
+    assert project.prepare("list.csv") == 2
+    assert [entry.source for entry in Dataset(url=project.flow).entries()] == ["b/6.mp4"]
+
+
 def test_parts_that_share_a_frame_budget_may_be_repeated(project: Project) -> None:
     for part in "121":
         assert project.prepare("a", "max_frames=2", f"part={part}/2") == 0
@@ -307,12 +387,12 @@ def test_outputs_whose_parts_ran_in_rounds_are_judged_by_their_results_and_go_on
     assert shards == {shard: shard.stat().st_mtime_ns for shard in shards}
 
 
-def test_a_look_lists_no_folder_of_results(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_look_lists_no_folder_of_users_files(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
     assert project.prepare("b") == 0
     listed, scandir = [], os.scandir
     monkeypatch.setattr(os, "scandir", lambda folder: listed.append(Path(folder).name) or scandir(folder))
     assert not project.refusal()
-    assert set(listed) == {"jobs"}
+    assert set(listed) == {"jobs", "ledger", "shards"}
 
 
 @pytest.mark.slow

@@ -1,4 +1,5 @@
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -133,6 +134,13 @@ def test_a_file_as_people_save_it_gives_the_clean_ones_config(content: bytes, tm
     words = [*NEEDED, "decode.stride=2", "estimate_flow.gaps=[1,2]", "prune=true"]
     expected = load_config(PrepareConfig, None, words)
     assert load_config(PrepareConfig, str(tmp_path / "c.yaml"), ["output=out"]) == expected
+
+
+def test_a_value_in_another_code_page_is_refused_with_its_line(tmp_path: Path) -> None:
+    (tmp_path / "c.yaml").write_bytes("output: out\nvideos: Zürich\n".encode("cp1252"))
+    assert re.search(
+        "line 2.* is not Unicode; save the file as UTF-8", refusal(path=str(tmp_path / "c.yaml"))
+    )
 
 
 def test_lists_are_lists_in_files_and_arguments(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -280,6 +280,25 @@ def test_workers_that_take_minutes_to_start_are_not_taken_for_another_program(
     assert job.num_running == 8
 
 
+@pytest.mark.parametrize(("place", "kind", "resource"), [(ON_GPUS, "gpu", "GPU"), (ON_CPUS, "cpu", "CPU")])
+def test_a_program_that_takes_the_place_of_a_pending_worker_is_named_and_waited_for(
+    cluster: SimulatedCluster,
+    place: StagePlacement,
+    kind: str,
+    resource: str,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    cluster.add(kind, 1, limit=1)
+    job = cluster.start(place, num_tasks=MANY)
+    cluster.held_by_others[kind][resource] = cluster.total()[resource]
+    cluster.run(120)
+    assert (job.num_running, cluster.stalled_s(job) < 10) == (0, True)
+    assert "other programs" in capsys.readouterr().err
+    cluster.held_by_others[kind].clear()
+    cluster.run(120)
+    assert job.num_running > 1
+
+
 def test_a_pool_is_kept_until_its_first_task_comes(cluster: SimulatedCluster) -> None:
     cluster.add("gpu", 2, limit=8)
     job = cluster.start(ON_GPUS)

@@ -114,8 +114,28 @@ def test_a_list_of_images_may_have_a_column_start(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("cells", "reason"),
-    [("1.000,2.000", "as whole numbers of frames"), ("5,5", "no start before"), ("30,40", "which is 29")],
+    [
+        ("1.000,2.000", "start_frame '1.000', but gwm needs whole numbers"),
+        ("5,5", "no start before"),
+        ("30,40", "which is 29"),
+    ],
 )
 def test_frames_that_make_no_clip_fail_their_row(cells: str, reason: str, folder: Path) -> None:
     with pytest.raises(UnitError, match=reason):
         probe(clip_of(folder, "start_frame,end_frame", cells))
+
+
+def test_each_bad_time_fails_by_itself_with_its_row_and_value(folder: Path) -> None:
+    put(folder, {"a.csv": 'path,start,end\na.mp4,0,"0,500"\na.mp4,"1,200","1,202"\na.mp4,0,soon\n'})
+    good, ambiguous, wrong = find_images(str(folder / "a.csv"))
+    assert good.span_s == (0, 0.5)
+    with pytest.raises(UnitError, match="row 2 has the start '1,200', but gwm needs seconds without a mark"):
+        probe(ambiguous)
+    with pytest.raises(UnitError, match="row 3 has the end 'soon'"):
+        probe(wrong)
+    assert recording_of(wrong.name) == "a.mp4"
+
+
+def test_a_comma_is_a_decimal_one_in_a_list_with_semicolons(folder: Path) -> None:
+    put(folder, {"a.csv": "path;start;end\na.mp4;1,200;12,345\n"})
+    assert [clip.span_s for clip in find_images(str(folder / "a.csv"))] == [(1.2, 12.345)]

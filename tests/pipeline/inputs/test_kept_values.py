@@ -76,12 +76,11 @@ def test_sidecars_are_read_as_saved_and_an_unreadable_one_fails_its_image(
     assert {row["key"]: row["txt"] for row in rows(masks) if row["mask_rle"]} == {
         "page": PAGES[0],
         "unicode": "Zürich",
-        "windows": "Zürich",
         "unused": "cat",
         "needless": "cat",
     }
     errors = {row["key"]: row["error"] for row in rows(masks)}
-    assert "cyrillic.txt cannot be read: it is neither Unicode nor" in errors["cyrillic"]
+    assert "cyrillic.txt cannot be read: it is not Unicode" in errors["cyrillic"]
     assert "damaged.json cannot be read: it is damaged" in errors["damaged"]
     assert "large.txt cannot be read: it is larger than 1 MiB" in errors["large"]
     assert "below/metadata.parquet is not a Parquet file that can be read" in errors["below/metadata"]

@@ -165,11 +165,11 @@ def test_a_metadata_file_gives_the_columns_of_its_split(form: str, tmp_path: Pat
     assert "has no row for some files" in capsys.readouterr().err
 
 
-def test_a_metadata_file_is_read_in_the_western_code_page_and_refused_in_another(tmp_path: Path) -> None:
-    put(tmp_path, {"a.jpg": FRAMES[0], "metadata.csv": "file_name,text\r\na.jpg,é\r\n".encode("cp1252")})
+def test_a_metadata_file_is_read_in_unicode_and_refused_in_a_code_page(tmp_path: Path) -> None:
+    put(tmp_path, {"a.jpg": FRAMES[0], "metadata.csv": "file_name,text\r\na.jpg,é\r\n".encode("utf-16")})
     assert [each.columns for each in find_images(str(tmp_path), keep_columns=["text"])] == [(("text", "é"),)]
-    put(tmp_path, {"metadata.csv": "file_name,text\r\na.jpg,кошка\r\n".encode("cp1251")})
-    with pytest.raises(GwmError, match="the text in its row 1 is neither Unicode nor Western"):
+    put(tmp_path, {"metadata.csv": "file_name,text\r\na.jpg,é\r\n".encode("cp1252")})
+    with pytest.raises(GwmError, match="the text in its row 1 is not Unicode"):
         [*find_images(str(tmp_path), keep_columns=["text"])]
 
 

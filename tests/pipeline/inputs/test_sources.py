@@ -119,8 +119,8 @@ def test_lists_as_other_programs_save_them(tmp_path: Path, name: str) -> None:
 @pytest.mark.parametrize(
     ("name", "content", "reason"),
     [
-        ("a.txt", "a.jpg\nкошка.jpg\n".encode("cp1251"), "row 2 is neither Unicode nor Western"),
-        ("a.csv", b"PK\3\4\24\0\0\0", "line 1 is neither Unicode nor Western"),
+        ("a.txt", "a.jpg\nкошка.jpg\n".encode("cp1251"), "row 2 is not Unicode"),
+        ("a.csv", b"PK\3\4\24\0\0\0", "line 1 is not Unicode"),
         ("a.parquet", {"image": [{"bytes": b"x", "path": "a.jpg"}]}, "its column image holds images"),
     ],
 )

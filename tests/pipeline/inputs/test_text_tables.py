@@ -21,7 +21,7 @@ from gwm.common.limits import (
     MAX_ROW_DEPTH,
 )
 from gwm.config import DecodeLimits
-from gwm.inputs.clip_lists import clips_of
+from gwm.inputs.clip_lists import RowWithDecimalCommas, clips_of
 from gwm.inputs.columns import kept
 from gwm.inputs.kinds import Source
 from gwm.inputs.sources import find_images, find_videos, unpacked
@@ -180,16 +180,16 @@ def test_any_file_gives_at_most_a_row_for_each_line_or_is_refused(
 @SEEDED
 @given(st.lists(st.tuples(st.floats(0, 1e6), st.floats(0, 1e6)), min_size=1, max_size=4))
 def test_clips_are_read_back(spans: list[tuple[float, float]]) -> None:
-    assert [clip.span_s for clip in clips_of(VIDEO, {"clips": json.dumps(spans)}, None)] == spans
+    assert [clip.span_s for clip in clips_of(VIDEO, {"clips": json.dumps(spans)}, None, 1)] == spans
     for start, end in spans:
-        (clip,) = clips_of(VIDEO, {"start": start, "end": str(end).replace(".", ",")}, None)
+        (clip,) = clips_of(VIDEO, RowWithDecimalCommas(start=start, end=str(end).replace(".", ",")), None, 1)
         assert clip.span_s == (start, end)
 
 
 @SEEDED
 @given(st.dictionaries(st.sampled_from(["clips", "start", "end"]), st.text("019:.,e+-[] ٣") | st.floats()))
 def test_any_cell_gives_an_input(row: dict[str, object]) -> None:
-    assert {clip.url for clip in clips_of(VIDEO, {"end": None} | row, None)} == {VIDEO.url}
+    assert {clip.url for clip in clips_of(VIDEO, {"end": None} | row, None, 1)} == {VIDEO.url}
 
 
 @pytest.mark.parametrize("name", ["list.csv", "list.jsonl", "list.parquet"])
@@ -243,7 +243,7 @@ def test_a_list_past_a_limit_is_refused(
 
 
 @pytest.mark.parametrize("name", ["a.csv", "a.txt", "a.jsonl"])
-@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-be", "cp1252"])
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-be", "utf-8-sig"])
 def test_a_list_from_windows_reads_like_a_clean_one(encoding: str, name: str, tmp_path: Path) -> None:
     table = "path\tcaption\r\ncafé.jpg\tZürich\r\n"
     text = '{"path": "café.jpg", "caption": "Zürich"}\r\n' if name == "a.jsonl" else table
@@ -255,8 +255,17 @@ def test_an_unknown_encoding_matters_only_in_the_cells_that_are_used(tmp_path: P
     content = "path,caption,place\n" + "a.jpg,plain,Москва\n" * 3000
     assert [each.name for each in found(tmp_path, "a.csv", content.encode("cp1251"))] == ["a.jpg"]
     for row, cell in (("b.jpg,кошка", "caption"), ("кошка.jpg,plain", "file name")):
-        with pytest.raises(GwmError, match=f"the {cell} in its row 3001 is neither Unicode nor Western"):
+        with pytest.raises(GwmError, match=f"the {cell} in its row 3001 is not Unicode"):
             found(tmp_path, "a.csv", (content + row).encode("cp1251"))
+
+
+@pytest.mark.parametrize(("place", "encoding"), [("Wrocław", "cp1250"), ("Zürich", "cp1252")])
+def test_no_code_page_is_guessed(place: str, encoding: str, tmp_path: Path) -> None:
+    with pytest.raises(GwmError, match="the caption in its row 1 is not Unicode; save the file as UTF-8"):
+        found(tmp_path, "a.csv", f"path;caption\r\na.jpg;{place}\r\n".encode(encoding))
+    put(tmp_path, {"b.csv": f"path;{place}\r\na.jpg;1\r\n".encode(encoding)})
+    with pytest.raises(GwmError, match="its header is not Unicode"):
+        [*find_images(str(tmp_path / "b.csv"), keep_columns=[place])]
 
 
 def test_accents_as_macos_stores_them_find_their_file(tmp_path: Path) -> None:

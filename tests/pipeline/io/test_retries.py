@@ -14,8 +14,10 @@ import pytest
 from fsspec.implementations.memory import MemoryFileSystem
 
 from gwm.common.errors import GwmError, UnitError
+from gwm.config import DecodeLimits
 from gwm.inputs.files import present
 from gwm.inputs.kinds import Source
+from gwm.inputs.sandbox import sandboxed
 from gwm.io import retries, s3, storage
 from gwm.io.arrow import arrow_filesystem
 from gwm.media.frames import all_frames
@@ -118,6 +120,17 @@ def test_an_outage_is_waited_for_and_said(
     assert proxy.counts["outage"] == 1
     (said,) = capsys.readouterr().err.splitlines()
     assert f"{proxy.endpoint} is unavailable (" in said
+
+
+def _wait_loudly() -> str:
+    retries._answered.add("s3://videos")
+    retries.seconds_to_wait("s3://videos", TimeoutError(), 0, 2 * retries.SAY_AFTER_S)
+    return "decoded"
+
+
+def test_a_decoding_process_says_that_it_waits(capsys: pytest.CaptureFixture[str]) -> None:
+    assert sandboxed(DecodeLimits(), _wait_loudly) == "decoded"
+    assert "s3://videos is unavailable (TimeoutError)" in capsys.readouterr().err
 
 
 def test_an_upload_that_the_server_forgot_begins_anew(through: Through, bucket: str) -> None:

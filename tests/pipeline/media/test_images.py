@@ -139,14 +139,14 @@ def test_a_jpeg_is_decoded_once_at_the_smallest_size_that_will_do(
         cv2, "imdecode", lambda *given: widths.append((made := decode(*given)).shape[1]) or made
     )
     monkeypatch.delattr(cv2, "imencode")
-    (small,), size, _ = downscale_fetched(("a.jpg", encoded), [downscaler])
+    (small,), size, *_ = downscale_fetched(("a.jpg", encoded), [downscaler])
     assert (widths, small.shape[1], size) == ([decoded_px], kept_px, image.shape[:2])
     assert cv2.absdiff(small, cv2.resize(image, small.shape[1::-1], interpolation=cv2.INTER_AREA)).mean() < 2
 
 
 def test_a_letterboxed_image_keeps_enough_pixels_for_its_content() -> None:
     image = np.pad(cv2.resize(coloured(), (720, 1080)), ((0, 0), (600, 600), (0, 0)))
-    (small,), _, _ = downscale_fetched(("a.jpg", cv2.imencode(".jpg", image)[1].tobytes()), [FOR_NETWORK])
+    (small,), *_ = downscale_fetched(("a.jpg", cv2.imencode(".jpg", image)[1].tobytes()), [FOR_NETWORK])
     assert small.shape == (480, 854, 3)
 
 
@@ -159,7 +159,7 @@ def test_a_reduced_jpeg_has_the_size_and_the_colours_of_the_whole_one(tmp_path: 
     stored = cv2.resize(coloured(), (1800, 1200))
     for xmp in (b"", b'<x tiff:Orientation="6"/>'):
         PIL.Image.fromarray(stored).save(path, exif=exif, xmp=xmp, icc_profile=swapping)
-        (small,), size, _ = downscale_fetched((str(path), None), [FOR_NETWORK])
+        (small,), size, *_ = downscale_fetched((str(path), None), [FOR_NETWORK])
         assert size == read_image(str(path)).shape[:2] == (1200, 1800)
         assert cv2.absdiff(small, FOR_NETWORK(np.ascontiguousarray(stored[..., ::-1]))).mean() < 3
 

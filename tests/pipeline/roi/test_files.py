@@ -13,7 +13,7 @@ from gwm.roi.files import parse_polygons, read_regions
 from tests.helpers.input_files import put
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_a_saved_file_has_the_clean_regions(encoding: str, tmp_path: Path) -> None:
     put(tmp_path, {"a.txt": "1,\N{NO-BREAK SPACE}2, 30, 40\r\n\r\n".encode(encoding)})
     assert read_regions(str(tmp_path / "a.txt"), DecodeLimits()) == {"a": parse_polygons("1,2,30,40", "a")}

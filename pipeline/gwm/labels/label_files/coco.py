@@ -11,7 +11,7 @@ from urllib.parse import unquote
 from pycocotools import mask as coco
 
 from gwm.formats.rle import run_lengths
-from gwm.labels.label_files.entries import Entry, LabelError, as_key, is_set, label_name
+from gwm.labels.label_files.entries import Entry, LabelError, as_key, is_set, label_name, readable
 from gwm.media.images import Size
 
 UPLOADED = re.compile(r"(?<![^/])[0-9a-f]{8}(-|__)(?=[^/]+$)")
@@ -62,7 +62,7 @@ class CocoImage(Entry):
         name = self.required("file_name")
         if not isinstance(name, str | int):
             raise self.wrong_value("file_name", name, "the name of a file")
-        return str(name).replace("\\", "/")
+        return readable(str(name)).replace("\\", "/")
 
     @property
     def size_px(self) -> Size | None:

@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 from gwm.common.console import printable
 from gwm.common.errors import UnitError
 from gwm.common.limits import MAX_COORDINATE_PX, MAX_CORNERS, MAX_OBJECTS_PER_IMAGE
+from gwm.common.text import NOT_TEXT, UNREADABLE
 from gwm.media.images import Size
 
 EntryType = TypeVar("EntryType", bound="Entry")
@@ -166,9 +167,16 @@ def damaged_at(language: str, line: int, column: int) -> LabelError:
     return LabelError(f"its {language} is damaged or cut off in line {line}, column {column}")
 
 
+def readable(name: str) -> str:
+    """Returns a name from a label file. Raises LabelError if it was saved in another code page than Unicode."""
+    if UNREADABLE in name:
+        raise LabelError(f"the name {shown(name.replace(UNREADABLE, '?'))} {NOT_TEXT}")
+    return name
+
+
 def label_name(value: object) -> str:
-    """Returns a name as text, in one Unicode form and without spaces around it."""
-    return "" if value is None else unicodedata.normalize("NFC", str(value).strip())
+    """Returns a name as `readable` text, in one Unicode form and without spaces around it."""
+    return "" if value is None else unicodedata.normalize("NFC", readable(str(value).strip()))
 
 
 def as_key(value: object) -> Hashable:

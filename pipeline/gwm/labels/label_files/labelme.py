@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from gwm.labels.label_files.entries import Entry, as_key, check_num_objects, is_set
+from gwm.labels.label_files.entries import Entry, as_key, check_num_objects, is_set, readable
 from gwm.media.images import Size
 
 IGNORE_LABEL = "__ignore__"
@@ -129,7 +129,7 @@ class LabelMeFile(Entry):
     @property
     def image_path(self) -> str:
         """The image's path as it is written; empty if there is none."""
-        return str(self.fields.get("imagePath") or "")
+        return readable(str(self.fields.get("imagePath") or ""))
 
     @property
     def size_px(self) -> Size | None:

@@ -24,22 +24,17 @@ def read_within(url: str, max_bytes: int) -> bytes:
 
 
 def read_text(url: str, max_bytes: int = MAX_TEXT_LABELS_BYTES) -> str:
-    """Returns the text of a file that has at most this size."""
-    return checked_text(read_within(url, max_bytes))
-
-
-def checked_text(content: bytes) -> str:
-    """Returns the text of a file's content, all of which must be readable."""
-    text = text_of(content)
+    """Returns the text of a file that has at most this size, and all of which must be readable."""
+    text = text_of(read_within(url, max_bytes))
     if reason := why_unreadable(text):
         raise LabelError(reason)
     return text
 
 
 def read_json(url: str, object_hook: Callable[[dict[str, Any]], Any] | None = None) -> Any:
-    """Parses a JSON file. `object_hook` is that of `json.loads`."""
+    """Parses a JSON file. `object_hook` is that of `json.loads`. Texts in it are not yet known to be `readable`."""
     try:
-        return json.loads(read_text(url, MAX_JSON_LABELS_BYTES), object_hook=object_hook)
+        return json.loads(text_of(read_within(url, MAX_JSON_LABELS_BYTES)), object_hook=object_hook)
     except json.JSONDecodeError as error:
         start = error.doc[:START_BYTES].strip()
         if not start:

@@ -4,9 +4,10 @@ import re
 from typing import NamedTuple
 from xml.etree import ElementTree
 
+from gwm.common.text import text_of
 from gwm.labels.label_files.coco import MIN_POLYGON_NUMBERS, Polygons
-from gwm.labels.label_files.entries import Entry, LabelError, check_num_objects, damaged_at, is_set
-from gwm.labels.label_files.reading import ascii_of, checked_text
+from gwm.labels.label_files.entries import Entry, LabelError, check_num_objects, damaged_at, is_set, readable
+from gwm.labels.label_files.reading import ascii_of
 from gwm.media.images import Size
 
 EDGES = ("xmin", "ymin", "xmax", "ymax")
@@ -51,14 +52,14 @@ def parse_voc(content: bytes) -> VocFile:
     image = Entry({path: root.findtext(path) for path in sides})
     size_px = image.stated_size("size/height", "size/width")
     labelme_size_px = image.stated_size("imagesize/nrows", "imagesize/ncols")
-    file_name = root.findtext("filename", "").strip()
+    file_name = readable(root.findtext("filename", "").strip())
     return VocFile(file_name, objects, size_px or labelme_size_px, is_of_labelme=labelme_size_px is not None)
 
 
 def _parse_xml(content: bytes) -> ElementTree.Element:
     if "<!ENTITY" in ascii_of(content):
         raise LabelError("it defines XML entities")
-    source = content if DECLARES_CODE_PAGE.match(content) else checked_text(content)
+    source = content if DECLARES_CODE_PAGE.match(content) else text_of(content)
     stripped = source.lstrip()
     if not stripped:
         raise LabelError("it is empty")

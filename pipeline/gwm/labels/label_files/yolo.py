@@ -2,13 +2,21 @@
 
 import re
 from contextlib import suppress
+from itertools import chain
 from typing import Any, NamedTuple
 
 import numpy as np
 import yaml
 
 from gwm.common.limits import MAX_CORNERS
-from gwm.labels.label_files.entries import LabelError, check_num_objects, damaged_at, shown, too_many
+from gwm.labels.label_files.entries import (
+    LabelError,
+    check_num_objects,
+    damaged_at,
+    readable,
+    shown,
+    too_many,
+)
 
 YOLO_LINE = re.compile(r"\d+(?:\.0*)?(?:\s+[-+.\deE]+){4,}+")
 """Matches a line of a YOLO label file: a class, then a box or the vertices of a polygon."""
@@ -72,7 +80,7 @@ def _flaw_of(line: str) -> str:
 
 def parse_obj_data(text: str) -> dict[str, str]:
     """Parses Darknet's obj.data."""
-    return dict(re.findall(r"(?m)^(\w+) *= *(.*\S)", text))
+    return {key: readable(value) for key, value in re.findall(r"(?m)^(\w+) *= *(.*\S)", text)}
 
 
 def parse_data_yaml(text: str) -> dict[str, Any]:
@@ -85,8 +93,12 @@ def parse_data_yaml(text: str) -> dict[str, Any]:
         raise LabelError("it is empty, and needs keys such as train, val and names")
     if content and not isinstance(content, dict):
         raise LabelError(f"it is {shown(content)} instead of keys such as train, val and names")
-    fields = content or {}
-    return {key: value for key, value in fields.items() if value not in ("null", "~") and _is_flat(value)}
+    fields = {
+        key: value for key, value in (content or {}).items() if value not in ("null", "~") and _is_flat(value)
+    }
+    for name in chain.from_iterable(map(_parts_of, fields.values())):
+        readable(name)
+    return fields
 
 
 def _yaml_error(error: yaml.YAMLError, text: str) -> LabelError:
@@ -97,4 +109,8 @@ def _yaml_error(error: yaml.YAMLError, text: str) -> LabelError:
 
 
 def _is_flat(value: Any) -> bool:
-    return all(isinstance(each, str) for each in (value.values() if isinstance(value, dict) else value))
+    return all(isinstance(each, str) for each in _parts_of(value))
+
+
+def _parts_of(value: Any) -> Any:
+    return value.values() if isinstance(value, dict) else [value] if isinstance(value, str) else value

@@ -16,11 +16,12 @@ import numpy as np
 from gwm.common.console import say_once
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
 from gwm.common.limits import MAX_DATA_YAML_BYTES, MAX_JSON_LABELS_BYTES
+from gwm.common.text import text_of
 from gwm.inputs.kinds import IMAGE_SUFFIXES, SIDE_FILES, suffix_of
 from gwm.io import storage
 from gwm.io.listing import in_order
 from gwm.labels.label_files.entries import errors_of, label_name
-from gwm.labels.label_files.reading import START_BYTES, ascii_of, ascii_start, read_text
+from gwm.labels.label_files.reading import START_BYTES, ascii_of, ascii_start, read_text, read_within
 from gwm.labels.label_files.yolo import YOLO_LINE, parse_data_yaml, parse_obj_data
 from gwm.labels.truth.classes import ids_by_name
 from gwm.labels.truth.files import COCO, FORMATS, LABELME, VOC, YOLO, read_label_file, read_yolo_file
@@ -444,7 +445,7 @@ def _has_marks(text: str, kind: str) -> bool:
 def _description(file: str) -> dict[str, Any]:
     """Reads YOLO's data.yaml, or Darknet's obj.data. Raises UnitError if it is damaged."""
     with errors_of(file, "YOLO"):
-        text = read_text(file, MAX_DATA_YAML_BYTES)
+        text = text_of(read_within(file, MAX_DATA_YAML_BYTES))
         return parse_obj_data(text) if suffix_of(file) == ".data" else parse_data_yaml(text)
 
 

@@ -164,7 +164,7 @@ def test_files_as_windows_saves_them(layout: str, encoding: str, tmp_path: Path)
 
 
 @pytest.mark.parametrize("layout", ["coco", "voc", "cvat yolo"])
-@pytest.mark.parametrize("encoding", ["cp1252", "utf-16", "utf-16-le"])
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le"])
 def test_files_need_not_state_the_encodings_of_windows(layout: str, encoding: str, tmp_path: Path) -> None:
     expected = read(write(tmp_path, LAYOUTS[layout]))
     save_as_windows_does(layout, encoding, tmp_path)
@@ -172,13 +172,37 @@ def test_files_need_not_state_the_encodings_of_windows(layout: str, encoding: st
 
 
 @pytest.mark.parametrize("layout", ["coco", "voc", "cvat yolo"])
-def test_a_file_in_another_unstated_encoding_is_refused_for_that(layout: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("name", "encoding"), [("Kälber", "cp1252"), ("cielęta", "cp1250"), ("телята", "cp1251")]
+)
+def test_a_class_in_an_unstated_code_page_is_refused_for_that(
+    layout: str, name: str, encoding: str, tmp_path: Path
+) -> None:
     write(tmp_path, LAYOUTS[layout])
-    for name, text in LAYOUTS[layout].items():
+    for file, text in LAYOUTS[layout].items():
         if isinstance(text, str):
-            (tmp_path / name).write_bytes(text.replace("Kälber", "телята").encode("cp1251"))
-    with pytest.raises(GwmError, match="UTF-8"):
+            (tmp_path / file).write_bytes(text.replace("Kälber", name).encode(encoding))
+    with pytest.raises(GwmError, match="is not Unicode; save the file as UTF-8"):
         read(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("layout", "start", "with_remark"),
+    [("coco", "{", '{"info": "Müller", '), ("voc", "<annotation>", "<annotation><path>C:/Müller</path>")],
+)
+def test_a_code_page_does_not_matter_in_unused_fields(
+    layout: str, start: str, with_remark: str, tmp_path: Path
+) -> None:
+    texts = {
+        file: text.replace("Kälber", "calf")
+        for file, text in LAYOUTS[layout].items()
+        if isinstance(text, str)
+    }
+    expected = read(write(tmp_path, LAYOUTS[layout] | texts))
+    assert any(start in text for text in texts.values())
+    for file, text in texts.items():
+        (tmp_path / file).write_bytes(text.replace(start, with_remark, 1).encode("cp1252"))
+    assert read(tmp_path) == expected
 
 
 @pytest.mark.parametrize(
