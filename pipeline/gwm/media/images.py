@@ -1,6 +1,6 @@
 """Decodes image files to uint8 RGB [H, W, 3], rotated upright according to their EXIF data.
 
-Grey, CMYK, 16-bit and palette images become sRGB on a plain background. An animation gives its first frame.
+Grey, CMYK, 16-bit and palette images become sRGB on a plain background. Alone, an animation gives its first frame.
 """
 
 import io
@@ -17,6 +17,7 @@ import PIL.Image
 from PIL.ExifTags import Base
 
 from gwm.common.errors import UnitError
+from gwm.inputs.animations import is_animation
 from gwm.inputs.checksums import checksum_of_bytes
 from gwm.inputs.files import shown
 from gwm.inputs.image_files import (
@@ -54,8 +55,16 @@ REDUCED = {2: cv2.IMREAD_REDUCED_COLOR_2, 4: cv2.IMREAD_REDUCED_COLOR_4, 8: cv2.
 LARGE_JPEG_PX = 2 * DOWNSCALED_SIDE_PX
 """Only a JPEG with so long a side is decoded at a reduced size. That would save a smaller one about a millisecond, and
 its mask would no longer be exactly that of its decoded pixels."""
-HAS_LOCATION = re.compile(rb"\x88\x25\0\x04|\x25\x88\x04\0|GPSLatitude")
-"""Matches the GPS tag of EXIF, in both byte orders, and of XMP."""
+JPEG_MARKER = re.compile(rb"\xff[^\0\xd0-\xd7\xff]")
+"""Matches the marker of a JPEG's segment or end. Compressed data has 0xFF only before a zero or a restart marker."""
+JPEG_END = b"\xff\xd9"
+PRIVATE_SEGMENT = re.compile(
+    rb"\xff\xe1.*?(?:\x88\x25\0\x04|\x25\x88\x04\0|GPSLatitude|MotionPhoto|MicroVideo|Container:Directory)"
+    rb"|\xff\xe1..http://ns\.adobe\.com/xmp/extension/|\xff\xe2..MPF\0",
+    re.DOTALL,
+)
+"""Matches EXIF with the GPS tag in either byte order, XMP with GPS data, and the segments that announce or hold further
+pictures and videos."""
 
 
 def read_image(url: str) -> Image:
@@ -128,6 +137,11 @@ def downscale_fetched(
         raise UnitError(
             f"{shown(url)} is a TIFF stack: save it in a folder or a bucket, where gwm reads it as a video"
         )
+    if is_animation(io.BytesIO(encoded)):
+        raise UnitError(
+            f"{shown(url)} is an animation: save it in a folder without still images, and name that folder to have "
+            "it read as a video"
+        )
     checksum = checksum_of_bytes(encoded) if with_checksum else None
     return Still(*_downscale(url, encoded, downscalers), len(encoded), checksum)
 
@@ -186,25 +200,30 @@ def _size_of_jpeg(header: PIL.Image.Image | None) -> Size | None:
 def read_jpeg(url: str) -> tuple[bytes, tuple[int, int]]:
     """Returns an image as an upright JPEG, and its height and width. Raises UnitError if it cannot be read.
 
-    An upright JPEG keeps its bytes, minus GPS data. Any other image is re-encoded (quality 95, full chroma).
+    An upright JPEG keeps the bytes of its `_bare_picture`. Any other image is re-encoded (quality 95, full chroma).
     """
     encoded = image_bytes(url)
     image = decode_within_limits(url, encoded, IN_COLOUR)
-    size = image.shape[0], image.shape[1]
     header = open_header(encoded) if encoded.startswith(JPEG_MARK) else None
-    if header is not None and header.getexif().get(Base.Orientation, 1) == 1:
-        return _without_location(encoded), size
-    return encode_image(swapped(image)), size
+    is_upright_jpeg = header is not None and header.getexif().get(Base.Orientation, 1) == 1
+    bare = _bare_picture(encoded) if is_upright_jpeg else None
+    return bare or encode_image(swapped(image)), (image.shape[0], image.shape[1])
 
 
-def _without_location(jpeg: bytes) -> bytes:
-    """Returns a JPEG without the EXIF and XMP segments that contain GPS data."""
+def _bare_picture(jpeg: bytes) -> bytes | None:
+    """Returns a JPEG without GPS data and without all that follows its end, such as the video of a motion photo.
+
+    Returns None if it is damaged, so that its end cannot be told.
+    """
     parts, start = [jpeg[:2]], 2
-    while jpeg[start : start + 1] == b"\xff" and 0xE0 <= jpeg[start + 1] <= 0xFE:
-        segment = jpeg[start : start + 2 + int.from_bytes(jpeg[start + 2 : start + 4])]
-        parts += [] if segment[1] == 0xE1 and HAS_LOCATION.search(segment) else [segment]
-        start += len(segment)
-    return b"".join([*parts, jpeg[start:]])
+    while (marker := JPEG_MARKER.search(jpeg, start)) and marker[0] >= b"\xff\xc0":
+        parts.append(jpeg[start : marker.start()])
+        if marker[0] == JPEG_END:
+            return b"".join([*parts, JPEG_END])
+        start = marker.end() + int.from_bytes(jpeg[marker.end() : marker.end() + 2])
+        if not PRIVATE_SEGMENT.match(jpeg, marker.start(), start):
+            parts.append(jpeg[marker.start() : start])
+    return None
 
 
 def decode_images(
