@@ -24,10 +24,19 @@ if TYPE_CHECKING:
     from rich.progress import Progress as RichProgress
 
 
-def printable(text: str) -> str:
-    r"""The text with unprintable characters escaped (`\n`, `\x1b`, `\u202e`), so that no file name can forge output."""
+SPACES_AND_JOINERS = "\xa0\u1680\u200c\u200d\u202f\u205f\u3000" + "".join(map(chr, range(0x2000, 0x200B)))
+"""Python calls these unprintable, but names have them: in Japanese, Persian, emojis and macOS's screenshots."""
+
+
+def printable(text: str, keep: str = SPACES_AND_JOINERS) -> str:
+    r"""The text with unprintable characters escaped (`\n`, `\x1b`, `\u202e`), so that no file name can forge output.
+
+    Those in `keep` stay. The names that outputs store keep none, and must never change.
+    """
     return "".join(
-        character if character.isprintable() else character.encode("unicode_escape").decode()
+        character
+        if character.isprintable() or character in keep
+        else character.encode("unicode_escape").decode()
         for character in text
     )
 

@@ -79,7 +79,7 @@ class Index:
 def clean_name(name: str) -> str:
     """Sanitises a member's name into a path that stays inside its archive: `../a.jpg` becomes `__/a.jpg`."""
     parts = (part for part in name.replace("\\", "/").split("/") if part not in ("", "."))
-    return printable("/".join("__" if part == ".." else part for part in parts))
+    return printable("/".join("__" if part == ".." else part for part in parts), keep="")
 
 
 def _is_named(name: str, member: str) -> bool:
@@ -205,7 +205,7 @@ class _Samples:
             return None
         if kind := KINDS.get(suffix_of(name)):
             key = given[: len(given) - len(ending) - 1] if self._keys_are_stems else given
-            self.found.append((ArchiveEntry(position, name, kind, printable(key)), sample))
+            self.found.append((ArchiveEntry(position, name, kind, printable(key, keep="")), sample))
             return self.found[-1][0]
         stem, suffix = posixpath.splitext(name)
         if posixpath.basename(name) in METADATA_NAMES:

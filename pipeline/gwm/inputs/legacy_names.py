@@ -18,7 +18,7 @@ def escaped(name: str) -> str:
     try:
         name.encode()
     except UnicodeEncodeError:
-        return printable(name)
+        return printable(name, keep="")
     return name
 
 
@@ -41,4 +41,4 @@ def input_url(root: str, name: str) -> str:
 def _character(escape: re.Match[str]) -> str:
     """Returns the character that `printable` writes as this escape, or the same text if there is none."""
     character = escape[0].encode().decode("unicode_escape")
-    return character if printable(character) == escape[0] and character != "\0" else escape[0]
+    return character if printable(character, keep="") == escape[0] and character != "\0" else escape[0]

@@ -4,6 +4,7 @@ import base64
 import re
 import shutil
 import subprocess
+from dataclasses import replace
 from html.parser import HTMLParser
 from pathlib import Path
 
@@ -159,3 +160,10 @@ def test_a_browser_shows_the_masks_first(tmp_path: Path) -> None:
     blue, green, red = np.moveaxis(cv2.imread(str(screenshot)).astype(int), -1, 0)
     assert np.mean((green > 200) & (red + blue < 100)) > 0.1
     assert np.mean((red > 200) & (green + blue < 100)) < 0.001
+
+
+def test_spaces_and_joiners_of_other_scripts_stay_in_names_and_commands() -> None:
+    name = "Shot 1\u202fAM\u3000写真\xa0می\u200cروم"
+    text = Page(render(replace(filled(f"{name}\u202e"), to_label=[name], review=f"gwm review '{name}'"))).text
+    assert f"gwm review '{name}'" in text
+    assert f"{name}\\u202e" in text
