@@ -13,7 +13,7 @@ from gwm.cli.schema import CONFIGS, PLACES
 from gwm.common.config_files import read_config_files
 from gwm.common.console import REFUSED, inform, printable
 from gwm.common.errors import GwmError
-from gwm.common.fingerprint import flatten
+from gwm.common.fingerprint import Scalar, flatten
 from gwm.common.load_config import (
     NO_OPTIONS,
     TO_BE_GIVEN,
@@ -22,7 +22,7 @@ from gwm.common.load_config import (
     merged_values,
     python_options,
 )
-from gwm.config import MAY_DIFFER, DecodeLimits, TrainConfig
+from gwm.config import MAY_DIFFER, DecodeLimits, ExportConfig, TrainConfig
 from gwm.formats import kept_options
 from gwm.formats.dataset import Dataset, kind_of
 from gwm.formats.job_states import inputs_path
@@ -77,7 +77,7 @@ def read_config(
     config = load_config(CONFIGS[command], path, words, {**options, **derived})
     if is_here:
         _refuse_mistakes(command, config)
-        if kept := _kept_from_last_run(command, config, left_out(command, config, path, words, options)):
+        if kept := kept_by_output(command, config, left_out(command, config, path, words, options)):
             config = load_config(CONFIGS[command], path, words, {**options, **derived, **kept})
     if command == "train" and config.initial_model:
         given = _given_names(path, words, options)
@@ -92,9 +92,15 @@ def left_out(
     command: str, config: Any, path: str | None, words: Sequence[str], options: Options = NO_OPTIONS
 ) -> set[str]:
     """Returns the names of the options that an output keeps, and that the user has not given for this config."""
-    if command not in kept_options.COMMANDS:
+    if command not in (*kept_options.COMMANDS, "export"):
         return set()
-    return kept_options.kept_values(config).keys() - _given_names(path, words, options)
+    given = _given_names(path, words, options)
+    names = kept_options.kept_values(config).keys() - given
+    if command != "export":
+        return names
+    if config.clock.pattern is not None or not config.clock.from_names:  # each excludes the other
+        names -= {"clock.pattern", "clock.from_names"}
+    return {name for name in names if name.partition(".")[0] in kept_options.EXPORTED}
 
 
 def left_to_initial_model(config: Any) -> set[str]:
@@ -118,17 +124,38 @@ def _segmenter_defaults(config: TrainConfig) -> list[str]:
     return [key for key in MAY_DIFFER if values[key] == defaults[key]]
 
 
-def _kept_from_last_run(command: str, config: Any, names: set[str]) -> Options:
-    """Returns the values that the job's last run had for some options, where these differ from the config's."""
+def kept_by_output(command: str, config: Any, names: set[str]) -> Options:
+    """Returns the values that a job's output or an export's masks keep of some options, if not the config's."""
     if not names:
         return NO_OPTIONS
     defaults = kept_options.kept_values(config)
-    recorded = kept_options.recorded_options(config.output, _inputs_as_recorded(command, config), names)
+    if command == "export":
+        output, recorded = config.masks, _kept_for_export(config, names)
+    else:
+        output = config.output
+        recorded = kept_options.recorded_options(output, _inputs_as_recorded(command, config), names)
     kept = {name: value for name, value in recorded.items() if value != defaults[name]}
     if kept:
         shown = " ".join(f"{name}={json.dumps(value)}" for name, value in kept.items())
-        inform(f"gwm: {config.output} keeps {shown} from its last run.")
+        inform(f"gwm: {output} keeps {shown} from its last run.")
     return kept
+
+
+def _kept_for_export(config: ExportConfig, names: set[str]) -> dict[str, Scalar]:
+    """Returns the values that the jobs of some masks had for these options. Raises GwmError if they disagree."""
+    if config.masks is None or config.format not in kept_options.OF_RECORDINGS:
+        return {}
+    jobs = kept_options.options_of_all_jobs(config.masks)
+    found = {name: {job[name] for job in jobs if name in job} for name in sorted(names)}
+    if disputed := [
+        " or ".join(sorted(f"{name}={json.dumps(value)}" for value in values))
+        for name, values in found.items()
+        if len(values) > 1 and config.format in kept_options.EXPORTED[name.partition(".")[0]]
+    ]:
+        raise GwmError(
+            f"The jobs of {config.masks} had different options, so the export needs one of them: {'; '.join(disputed)}."
+        )
+    return {name: values.pop() for name, values in found.items() if len(values) == 1}
 
 
 def _inputs_as_recorded(command: str, config: Any) -> str:

@@ -13,6 +13,7 @@ from gwm.formats.job_states import inputs_hash, inputs_path, read_progress, read
 from gwm.formats.ownership import receipts
 from gwm.formats.record import read_record
 from gwm.io import storage
+from gwm.io.listing import in_order
 
 FOLDER = f"{receipts.FOLDER}/options"
 FILE_OF_ALL = f"{receipts.FOLDER}/options.json"
@@ -27,6 +28,11 @@ KEPT = frozenset(
     }
 )
 """The options and sections that decide what an output holds. Those that say how one run works are not kept."""
+
+EXPORTED = {"clock": ("videos", "events", "objects"), "events": ("videos", "events")}
+"""The sections that an export takes from its masks, each with the formats whose rows it decides."""
+OF_RECORDINGS = ("videos", "events", "objects", "tracks", "mot", "cvat_mot")
+"""The formats that take them. Each of these names the videos that are not to be trusted, which depends on events."""
 
 
 def kept_values(config: Any) -> dict[str, Scalar]:
@@ -61,6 +67,14 @@ def recorded_options(output: str, inputs: str, left_out: Collection[str]) -> dic
         if inputs == first_inputs or not read_options(output, first_inputs):
             recorded = migrate.kept_options(output, record.values, left_out)
     return {name: value for name, value in recorded.items() if name in left_out}
+
+
+def options_of_all_jobs(output: str) -> list[Mapping[str, Scalar]]:
+    """Returns the kept options of each job that has written an output."""
+    if former := _shared_out(output):
+        return [*former.values()]
+    files = storage.list_folder(storage.join(output, FOLDER))
+    return [*in_order(lambda url: read_progress(output, storage.relative(url, output)), files)]
 
 
 def _file_of(inputs: str) -> str:

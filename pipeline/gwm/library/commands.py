@@ -13,7 +13,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from gwm.cli.command_line import MEDIA_COMMANDS, read_config
+from gwm.cli.command_line import MEDIA_COMMANDS, kept_by_output, left_out, read_config
 from gwm.cli.effects import warn_of_idle_options
 from gwm.cli.places import PATHS, key_of, tidy_path
 from gwm.cli.running import run_command
@@ -126,6 +126,8 @@ def _table(name: str, masks: str | Path, values: dict[str, Any]) -> pa.Table:
 
     options = _options_of(values | {"format": name, "masks": masks, "output": f"{name}.parquet"})
     config = load_config(ExportConfig, None, [], options)
+    kept = kept_by_output("export", config, left_out("export", config, None, [], options))
+    config = load_config(ExportConfig, None, [], {**options, **kept})
     unfinished = wait_for_earlier_jobs("export", config)
     table = arrow_table(with_changes(config))
     warn_of_idle_options(config, [*options], {"command": "export"})
