@@ -51,6 +51,15 @@ class Finished:
         return found
 
     @cached_property
+    def has_seconds(self) -> bool:
+        """Whether the times of any of its videos are known."""
+        from gwm.extras.recordings.time_of_day import has_seconds
+        from gwm.extras.recordings.videos import VideoMasks, shards_by_video
+
+        videos = shards_by_video(self.masks.entries()).values()
+        return any(has_seconds(VideoMasks(self.masks, shards[:1], self.config.decode)) for shards in videos)
+
+    @cached_property
     def model(self) -> "Model":
         """The model that it was given, or that it trained."""
         from gwm.formats.model import Model
@@ -130,6 +139,9 @@ NEW_MODEL = Condition("because this command trains no model", lambda run: run.co
 TRACKING = Condition("with tracking.uri=none", lambda run: run.config.tracking.uri != "none")
 REPORT = Condition("without a report", lambda run: run.config.report.num_samples)
 TRACKS = Condition("without write_objects=true", lambda run: run.config.write_objects)
+SECONDS = Condition(
+    "on videos that state no frame rate, without decode.frame_rate", lambda run: run.has_seconds
+)
 A_MODEL = Condition("on given masks, but only on a model", lambda run: run.config.model)
 TRUE_MASKS = Condition("on the scores of objects and tracks", lambda run: "j_mean" in run.summary)
 TRUTH = Condition(
@@ -194,7 +206,9 @@ NEEDS: Mapping[str, Table] = {
         "min_confidence": [HEAD, HEAD_ON_FRAMES],
         "every_frame": [VIDEOS],
         "fast_path": [VIDEOS, CAMERA_NETWORKS],
+        "tracks.max_hidden_s tracks.min_length_s": [VIDEOS, TRACKS, SECONDS],
         "tracks": [VIDEOS, TRACKS],
+        "events.max_pause_s events.min_length_s": [VIDEOS, REPORT, SECONDS],
         "clock events": [VIDEOS, REPORT],
         "names": [STILLS],
         "frames": [SEQUENCES],

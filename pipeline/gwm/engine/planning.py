@@ -1,5 +1,6 @@
 """Helpers that the flow job and the masks job share for splitting videos and archives into units of work."""
 
+import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from itertools import count, pairwise, zip_longest
@@ -51,6 +52,24 @@ def all_units(plans: Sequence[Plan[U]]) -> list[Unit]:
 def index_of(source: Source, decode: FrameSelection) -> VideoIndex:
     """Returns a video's frame index (its frames' timestamps) at its true frame rate."""
     return sandboxed(decode, probe, source).at_rate(decode.frame_rate)
+
+
+def check_rate(
+    source: Source, index: VideoIndex, decode: FrameSelection, begun: Sequence[ShardEntry]
+) -> None:
+    """Raises UnitError if frames without times are to be selected in seconds. A video that is `begun` goes on."""
+    if index.stamps != "none" or any(entry.num_rows and entry.source == source.name for entry in begun):
+        return
+    in_seconds = {
+        "decode.fps": decode.fps,
+        "decode.start_s": decode.start_s,
+        "decode.end_s": decode.end_s,
+        "a clip in seconds": index.span_s != (0, math.inf),
+    }
+    if given := next((name for name, value in in_seconds.items() if value), None):
+        raise UnitError(
+            f"{source.name} states no frame rate, which {given} needs: give decode.frame_rate with a new output"
+        )
 
 
 def revision(index: VideoIndex) -> tuple[str, ...]:

@@ -17,6 +17,7 @@ from gwm.engine.planning import (
     Plan,
     UnitGroup,
     attempted,
+    check_rate,
     check_size,
     clip_spans,
     frames_as_begun,
@@ -92,7 +93,7 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
         if source.kind == "archive":
             plans = self._plan_archive(source, whole, unit.begun)
         else:
-            plans = [attempted(self.name(), whole, partial(self._plan_video, source))]
+            plans = [attempted(self.name(), whole, partial(self._plan_video, source, unit.begun))]
         is_sampled = self._config.decode.spread_frames is not None
         return in_runs(self.name(), whole, plans, unit.settled, unit.max_units, is_ordered=is_sampled)
 
@@ -107,12 +108,13 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
         for member in joined_as_begun(archive, contents.members, {entry.source for entry in begun}):
             if member.kind != "image":
                 video = Unit(unit=self._unit_id(member, "video"), source=member.name)
-                plans.append(attempted(self.name(), video, partial(self._plan_video, member)))
+                plans.append(attempted(self.name(), video, partial(self._plan_video, member, begun)))
         return plans
 
-    def _plan_video(self, source: Source) -> Plan[Clip]:
+    def _plan_video(self, source: Source, begun: Sequence[ShardEntry]) -> Plan[Clip]:
         """Indexes a video; returns all its clips, a failure if frames are missing, and each frame's keyframe."""
         index = index_of(source, self._config.decode)
+        check_rate(source, index, self._config.decode, begun)
         clips = list(self._clips(source, index))
         clips[0].notes = [*index.notes, *self._roi.check_video(source.name, index)]
         end = Unit(unit=self._unit_id(source, "end", *revision(index)), source=source.name)

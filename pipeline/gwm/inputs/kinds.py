@@ -37,10 +37,23 @@ VIDEO_SUFFIXES = frozenset(
 )
 FRAME_SUFFIXES = frozenset((".jpg", ".jpeg", ".png", ".bmp", ".webp", ".tif", ".tiff", ".ppm", ".pgm"))
 """The suffixes of images that may be video frames. A GIF in the same folder, for example, is not a frame."""
-IMAGE_SUFFIXES = FRAME_SUFFIXES | {".heic", ".heif", ".avif", ".gif", ".jp2", ".jfif", ".jpe", ".mpo"}
+IMAGE_SUFFIXES = FRAME_SUFFIXES | {
+    ".heic",
+    ".heif",
+    ".avif",
+    ".gif",
+    ".apng",
+    ".jp2",
+    ".jfif",
+    ".jpe",
+    ".mpo",
+}
 TIFF_SUFFIXES = frozenset((".tif", ".tiff"))
 """The suffixes of TIFF files, which are still images, or videos if they have several pages."""
-DOUBTFUL_SUFFIXES = TIFF_SUFFIXES | {".264", ".265"}
+OFTEN_ANIMATED, RARELY_ANIMATED = frozenset((".gif", ".apng")), frozenset((".png", ".webp", ".avif"))
+ANIMATION_SUFFIXES = OFTEN_ANIMATED | RARELY_ANIMATED
+"""The suffixes of still images that are videos if they have several frames (`animations.py`)."""
+DOUBTFUL_SUFFIXES = TIFF_SUFFIXES | OFTEN_ANIMATED | {".264", ".265"}
 """Suffixes for which the content decides the kind. `.264` may just be the end of an image's name without a suffix."""
 PARQUET = ".parquet"
 """The suffix of Parquet files, which are archives or lists, depending on their columns."""

@@ -4,7 +4,7 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import filterfalse
+from itertools import filterfalse, product
 from typing import NamedTuple
 
 from gwm.common.errors import NothingToDoError
@@ -16,6 +16,7 @@ from gwm.engine.planning import (
     UnitGroup,
     all_units,
     attempted,
+    check_rate,
     check_size,
     clip_spans,
     frames_as_begun,
@@ -32,7 +33,7 @@ from gwm.formats.manifest import ShardEntry, input_key, input_versions, write_pa
 from gwm.formats.names import cutout_url, delete_image_files, delete_video, overlay_url
 from gwm.inputs.checksums import UNKNOWN
 from gwm.inputs.files import Contents, with_size
-from gwm.inputs.kinds import Source, member_at
+from gwm.inputs.kinds import ANIMATION_SUFFIXES, Source, member_at, suffix_of
 from gwm.inputs.layouts import frames_by_video
 from gwm.inputs.metadata_files import described_members
 from gwm.inputs.positions import joined_as_begun
@@ -136,12 +137,12 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
         """
         frames = frames_as_begun(begun, self._config.frames)
         plans_by_fit: dict[_Fit, list[Plan[Chunk]]] = {}
-        for size in chunk_sizes(self._job):
+        for has_animations, size in product((True, False), chunk_sizes(self._job)):
             config = replace(self._config, chunk_images=size, frames=frames)
             if source.kind == "archive":
-                plans = self._plan_archive(source, whole, config, begun)
+                plans = self._plan_archive(source, whole, config, begun, has_animations=has_animations)
             else:
-                plans = [attempted(self.name(), whole, partial(self._plan_video, source, config))]
+                plans = [attempted(self.name(), whole, partial(self._plan_video, source, config, begun))]
             planned = {unit.unit for unit in all_units(plans)}
             fit = _Fit(
                 num_matching=sum(1 for entry in begun if entry.unit in planned),
@@ -160,7 +161,7 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
             sources = unit.sources[start : start + size]
             chunk = self._image_chunk(sources, Input(sources=sources).name)
             chunk.keys = b"".join(input_key(source.name, source.size_bytes) for source in sources)
-            if any(source.row_hash for source in sources):  # `LoadChunk` records nothing of web images
+            if any(source.row_hash for source in sources):  # for a chunk that fails as a whole
                 chunk.versions = input_versions([UNKNOWN] * len(sources), sources)
             chunks.append(chunk)
         chunks[0].input_units = len(chunks)
@@ -178,20 +179,35 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
         )
 
     def _plan_archive(
-        self, archive: Source, whole: Unit, config: SegmentConfig, begun: Sequence[ShardEntry]
+        self,
+        archive: Source,
+        whole: Unit,
+        config: SegmentConfig,
+        begun: Sequence[ShardEntry],
+        *,
+        has_animations: bool,
     ) -> list[Plan[Chunk]]:
-        """Splits an archive's contents into units of work, grouped so that seeking to each group costs little."""
+        """Splits an archive's contents into units of work, grouped so that seeking to each group costs little.
+
+        Without `has_animations`, these count among its still images, as in an archive that an earlier version began.
+        """
         contents, plans = opened(
             self.name(), whole, archive, config.decode, config.keep_columns, bool(config.frames)
         )
         contents = described_members(archive, contents, config.keep_columns, config.decode)
+        if not has_animations:
+            members = [
+                replace(each, kind="image") if suffix_of(each.url) in ANIMATION_SUFFIXES else each
+                for each in contents.members
+            ]
+            contents = contents._replace(members=members)
         whole.notes = [*contents.notes, *_numbered_image_notes(archive, contents, config)]
         plans += self._plan_archived_images(archive, contents, config.chunk_images)
         for member in joined_as_begun(archive, contents.members, {entry.source for entry in begun}):
             if member.kind != "image":
                 video = Unit(unit=input_unit([member], self._fingerprint), source=member.name)
                 holder = archive.name if member_at(member.url) else None
-                plan_member = partial(self._plan_video, member, config, holder)
+                plan_member = partial(self._plan_video, member, config, begun, holder)
                 plans.append(attempted(self.name(), video, plan_member))
         return plans
 
@@ -212,10 +228,13 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
         runs = [chunks[start : start + run_chunks] for start in range(0, len(chunks), run_chunks)]
         return [(run, [], None) for run in runs]  # without failures or keyframes
 
-    def _plan_video(self, source: Source, config: SegmentConfig, archive: str | None = None) -> Plan[Chunk]:
+    def _plan_video(
+        self, source: Source, config: SegmentConfig, begun: Sequence[ShardEntry], archive: str | None = None
+    ) -> Plan[Chunk]:
         """Indexes a video; returns all its chunks, a failure if frames are missing, and each frame's keyframe."""
         index = index_of(source, config.decode)
         check_size(source, index.height_px, index.width_px, config.decode)
+        check_rate(source, index, config.decode, begun)
         selected = index.selected(config.decode)
         if not len(selected):
             raise NothingToDoError(f"{source.name} has no frame between decode.start_s and decode.end_s")
@@ -235,7 +254,7 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
                     names=[source.name],
                     files=window_files[window],
                     frame_index=selected[start:stop].tolist(),
-                    pts_s=() if index.start_s is None else index.pts_s[selected[start:stop]].tolist(),
+                    pts_s=() if index.stamps == "none" else index.pts_s[selected[start:stop]].tolist(),
                     look=index.look if files.kind == "video" else None,
                     clock=clock,
                     video=video,

@@ -241,7 +241,8 @@ class CheckVideo(Stage[VideoToCheck, CheckUpdate]):
         """Scans a video for the frames that change most, and scores it by the worst agreement among those."""
         # The scan takes a frame at least once in the shortest event, and more often in a short video.
         step_s = min(DEFAULT_EVENTS.min_length_s, np.ptp(summaries.times_s) / changes.BLOCK_FRAMES * 2) or 1.0
-        _, scanned = np.unique(summaries.times_s // step_s, return_index=True)
+        steps = summaries.times_s // step_s if has_seconds(video) else summaries.frame_numbers
+        _, scanned = np.unique(steps, return_index=True)
         blocks = changes.split_into_blocks(summaries.frame_numbers[scanned].tolist())
         roi = RegionsOfInterest.of(self._job.output).watched(video.name, video.size_px, changes.SIZE_PX)
         progress_per_block = video.num_frames // (len(blocks) + 1)

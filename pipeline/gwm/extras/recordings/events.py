@@ -12,7 +12,7 @@ from typing import Any
 from pycocotools import mask as coco
 
 from gwm.config import DecodeLimits, EventsConfig
-from gwm.extras.recordings.time_of_day import StartTime
+from gwm.extras.recordings.time_of_day import StartTime, has_seconds
 from gwm.extras.recordings.videos import VideoMasks
 from gwm.formats.masks import readable_mask
 from gwm.formats.objects import NO_TRACK, OBJECT_COLUMNS, objects_in
@@ -56,14 +56,20 @@ class Activity:
     """The candidate events of one video, before the files around it are known."""
 
     length_s: float
+    has_seconds: bool
+    """Whether the video's times are known."""
     span_s: tuple[float, float] = (0.0, 0.0)
     """When its masks begin and end."""
     candidates: dict[str, list[Event]] = field(default_factory=dict)
     """The events of each zone. The first and the last may be too short, unless another file continues them."""
     num_marked: int = 0
-    """The number of frames whose mask is not empty."""
+    """The number of frames whose mask is not empty, or in which the instance head has found an object."""
     num_left_out: int = 0
     """How many of those were ignored for their low quality."""
+
+    def limits(self, config: EventsConfig) -> EventsConfig:
+        """Returns the limits for this video. Without known times, each unbroken run of frames is an event."""
+        return config if self.has_seconds else replace(config, min_length_s=0.0, max_pause_s=0.0)
 
     def add(self, row: Mapping[str, Any], zone: str, area: float, config: EventsConfig) -> None:
         """Extends a zone's last event by a frame with this foreground area, or starts a new one after a long pause."""
@@ -96,8 +102,9 @@ class Activity:
 
     def has_event(self, config: EventsConfig) -> bool:
         """Tells whether any candidate is long enough even without other files."""
+        limits = self.limits(config)
         return any(
-            _is_long_enough([event], config) for events in self.candidates.values() for event in events
+            _is_long_enough([event], limits) for events in self.candidates.values() for event in events
         )
 
 
@@ -134,7 +141,8 @@ def collect_activity(
     elif zones:
         columns.append("mask_rle")
 
-    activity = Activity(length_s=video.clock.length_s)
+    activity = Activity(length_s=video.clock.length_s, has_seconds=has_seconds(video))
+    config = activity.limits(config)
     first_s = math.inf
     for stored_rows in filter(None, rows_without_breaks(video, columns)):
         with readable_mask(video.name):
@@ -145,10 +153,11 @@ def collect_activity(
             )
         first_s = min(first_s, rows[0]["time_s"])
         activity.span_s = first_s, rows[-1]["time_s"] + rows[-1]["duration_s"]
-        marked = [row for row in rows if row["area_fraction"]]
+        marked = [row for row in rows if row["area_fraction"] or row.get("has_objects")]
         accepted = [row for row in marked if accepts_quality(row["quality"])]
         activity.num_marked += len(marked)
         activity.num_left_out += len(marked) - len(accepted)
+        accepted = [row for row in accepted if row["area_fraction"]]
         areas = [{WHOLE_FRAME: row["area_fraction"]} for row in accepted]
         if zones and accepted:
             with readable_mask(video.name):
@@ -170,7 +179,9 @@ def _with_objects_as_masks(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
     for row in rows:
         frame = {name: value for name, value in row.items() if name not in OBJECT_COLUMNS}
         frame["area_fraction"] = 0.0
-        records = [record for record in objects_in(row) if record.id != NO_TRACK]
+        objects = objects_in(row)
+        frame["has_objects"] = bool(objects)
+        records = [record for record in objects if record.id != NO_TRACK]
         if records:
             union = coco.merge([{"size": record.size_px, "counts": record.rle} for record in records])
             frame["mask_rle"] = union["counts"]
@@ -195,6 +206,8 @@ def _areas_by_zone(
 class _JoinedEvent:
     """An event that may continue through several consecutive files."""
 
+    limits: EventsConfig
+    """Those of the video in which it begins."""
     parts: list[tuple[str, Event]] = field(default_factory=list)
     """Each part with the name of its video."""
     end_s: float = 0.0
@@ -218,17 +231,18 @@ def find_events(
         else:
             video_start_s += start.offset_s
         candidates = [event for events in activities[name].candidates.values() for event in events]
+        limits = activities[name].limits(config)
         for event in sorted(candidates, key=_start_and_zone):
-            joined = latest_by_zone.get(event.zone, _JoinedEvent())
+            joined = latest_by_zone.get(event.zone, _JoinedEvent(limits))
             pause_s = video_start_s + event.start_s - joined.end_s
-            if not joined.parts or pause_s > config.max_pause_s + TOLERANCE_S:
-                joined = _JoinedEvent(end_s=joined.end_s)
+            if not joined.parts or pause_s > limits.max_pause_s + TOLERANCE_S:
+                joined = _JoinedEvent(limits, end_s=joined.end_s)
                 joined_events.append(joined)
                 latest_by_zone[event.zone] = joined
             joined.parts.append((name, event))
             joined.end_s = max(joined.end_s, video_start_s + event.end_s)
 
-    kept = [joined for joined in joined_events if _is_long_enough((part for _, part in joined.parts), config)]
+    kept = [each for each in joined_events if _is_long_enough((part for _, part in each.parts), each.limits)]
     events_by_video: dict[str, list[Event]] = {name: [] for name in activities}
     for number, joined in enumerate(kept, 1):
         for name, event in joined.parts:

@@ -24,8 +24,10 @@ NUM_FRAMES = 9
 """Each comparison of pixels decodes this many frames."""
 MIN_STILL_S = 10.0
 """A part of a mask may be scenery if it stays in place for at least this long."""
+UNTIMED_STILL_SHARE = 0.5
+"""In a video without known times, this share of it is long enough too."""
 MIN_STILL_SHARE = 0.15
-"""It must also stay for this share of the video."""
+"""It must always stay for this share of the video."""
 MOTION_LEVELS = 12
 """A pixel moves if it often differs from its median by more than this many of 255 levels."""
 MIN_AREA_PX = 12
@@ -49,6 +51,13 @@ class SegmentedVideo(NamedTuple):
     frame_numbers: npt.NDArray[np.int64] | None = None
     """The numbers by which a warning names the frames, if their true times are unknown."""
 
+    @property
+    def min_still_s(self) -> float:
+        """How long a part of a mask must stay in place to be scenery. No video of unknown length is too short."""
+        if self.frame_numbers is None:
+            return MIN_STILL_S
+        return min(MIN_STILL_S, UNTIMED_STILL_SHARE * float(np.ptp(self.times_s)))
+
     def moment(self, position: int) -> str:
         """Returns what a warning calls the frame at a position."""
         if self.frame_numbers is None:
@@ -58,7 +67,7 @@ class SegmentedVideo(NamedTuple):
 
 def background_warning(video: SegmentedVideo) -> str:
     """Returns why a video's masks may depend on a wrong background, or "" if nothing suggests that."""
-    if np.ptp(video.times_s) < MIN_STILL_S or not video.has_foreground.any():
+    if np.ptp(video.times_s) < video.min_still_s or not video.has_foreground.any():
         return ""
     positions = np.array(anchor_positions(len(video.times_s), NUM_MASKS))
     masks = np.stack(video.read_masks(positions.tolist()))
@@ -73,7 +82,7 @@ def _static_foreground_warning(video: SegmentedVideo, positions: np.ndarray, mas
     An object may simply rest, so this also requires that the region is too wide for one, or that other things move.
     """
     times_s = video.times_s[positions]
-    span_s = max(MIN_STILL_S, MIN_STILL_SHARE * np.ptp(times_s))
+    span_s = max(video.min_still_s, MIN_STILL_SHARE * np.ptp(times_s))
     stops = np.searchsorted(times_s, times_s + span_s) + 1
     spans = [slice(start, stop) for start, stop in enumerate(stops.tolist()) if stop <= len(positions)]
     if not spans:

@@ -1,10 +1,10 @@
-"""Decides how far each video's result can be trusted. Only a complete video that passed its check is called empty."""
+"""Decides how far each video's result can be trusted. Only a complete, checked and unmarked video is called empty."""
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Literal, NamedTuple
 
-from gwm.common.console import printable
+from gwm.common.console import counted, printable
 from gwm.extras.recordings.events import Activity
 from gwm.formats.dataset import Dataset, quarantine_entry
 from gwm.formats.input_index import Manifest
@@ -52,6 +52,9 @@ class Statuses:
             return Status("doubtful", "it has no event, but its masks miss something that moves")
         if activity.num_left_out:
             return Status("doubtful", f"min_quality leaves out {activity.num_left_out:,} of its masks")
+        if activity.num_marked:
+            marked = counted(activity.num_marked, "marked frame")
+            return Status("doubtful", f"it has {marked}, but nothing that counts as an event")
         if name not in self._checks:
             return Status("unfinished", f"it has no event, and has not been checked: {RERUN_ADVICE}")
         start_s, end_s = activity.span_s

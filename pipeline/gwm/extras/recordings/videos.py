@@ -17,12 +17,14 @@ from gwm.formats.masks import MaskRow
 from gwm.formats.migrate import with_untracked_objects
 from gwm.formats.originals import Inputs
 from gwm.inputs.files import with_size
+from gwm.inputs.kinds import VIDEO_SUFFIXES, suffix_of
 from gwm.inputs.legacy_names import input_url
 from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.tables import read_columns
 from gwm.io.listing import in_order
 from gwm.media.ffmpeg.clock import Clock, Seconds
 from gwm.media.ffmpeg.index import FPS, VideoIndex
+from gwm.media.ffmpeg.streams import RAW_FPS
 from gwm.media.video import probe
 from gwm.roi import RegionsOfInterest
 
@@ -236,5 +238,5 @@ class VideoMasks:
         if self._corrected_times_s is not None and frame_index < len(self._corrected_times_s):
             return float(self._corrected_times_s[frame_index])
         if pts_s is None or not self._has_stamps:
-            return frame_index / FPS
+            return frame_index / (RAW_FPS if suffix_of(self.name) in VIDEO_SUFFIXES else FPS)
         return pts_s - (shard.clock or self.clock).start_s

@@ -37,6 +37,8 @@ NO_OTHER_FILES = {"protocol_whitelist": "none"}
 """Security: a playlist that is named like a video must not make FFmpeg open other files or URLs."""
 STREAMS = frozenset({"mpegts", "mpeg", "mpegvideo", "m4v", "h264", "hevc", "mjpeg", "jpeg_pipe", "flv"})
 """The container formats in which decoding can start at the byte offset of any packet."""
+RAW_FPS = 25
+"""The rate at which FFmpeg plays a raw stream that states none."""
 NO_TIME = -(2**62)
 MOST_REORDERED = 16
 """The maximum number of frames that any codec holds back for reordering."""
@@ -131,7 +133,7 @@ def all_decoded(container: InputContainer, stream: VideoStream) -> Iterator[Vide
 def counted_rate(stream: VideoStream) -> Fraction:
     """Returns the frame rate of a stream without timestamps. Raw H.264 and HEVC state it only in the bitstream."""
     is_raw = stream.container.format.name in ("h264", "hevc")
-    return (is_raw and stream.codec_context.framerate) or stream.average_rate or Fraction(25)
+    return (is_raw and stream.codec_context.framerate) or stream.average_rate or Fraction(RAW_FPS)
 
 
 def sampled_values(container: InputContainer, stream: VideoStream, count: int) -> Iterator[npt.NDArray[Any]]:

@@ -33,7 +33,7 @@ def outing(frame: int) -> np.ndarray:
     return walker(frame) if 140 <= frame < 170 else disc(30, 30)
 
 
-def doubt(shown: Drawn, marked: Drawn) -> str:
+def doubt(shown: Drawn, marked: Drawn, fps: float = FPS, *, is_stated: bool = True) -> str:
     noise = np.random.default_rng(0)
     frames = [
         np.where(shown(n)[..., None], 30, 200) + noise.integers(0, 3, (*SIZE_PX, 3))
@@ -42,10 +42,11 @@ def doubt(shown: Drawn, marked: Drawn) -> str:
     is_marked = np.array([marked(n).any() for n in range(NUM_FRAMES)])
     return background_warning(
         SegmentedVideo(
-            np.arange(NUM_FRAMES) / FPS,
+            np.arange(NUM_FRAMES) / fps,
             is_marked,
             lambda places: [*map(marked, places)],
             lambda places: np.stack([frames[place] for place in places]).astype(np.uint8),
+            None if is_stated else np.arange(NUM_FRAMES),
         )
     )
 
@@ -59,6 +60,14 @@ def test_scenery_that_stays_marked_is_doubtful(thing: np.ndarray, other: Drawn) 
 
     assert "never moves" in doubt(both, both)
     assert doubt(both, other) == ""
+
+
+def test_no_video_without_a_rate_is_too_short_to_be_doubtful() -> None:
+    def both(frame: int) -> np.ndarray:
+        return walker(frame) | from_frame(100, disc(20, 20))(frame)
+
+    assert doubt(both, both, 60) == ""
+    assert "around frame" in doubt(both, both, 60, is_stated=False)
 
 
 def short_outing(frame: int) -> np.ndarray:

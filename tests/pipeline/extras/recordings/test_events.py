@@ -14,21 +14,25 @@ import av
 import cv2
 import numpy as np
 import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 import torch
 
 import gwm
 from gwm.cli.main import main
 from gwm.common.errors import DONE, PARTIAL
-from gwm.config import ExportConfig
+from gwm.config import DecodeLimits, EventsConfig, ExportConfig
 from gwm.extras.export.tables import Table
 from gwm.extras.recordings import check
+from gwm.extras.recordings.events import collect_activity
 from gwm.extras.recordings.export.track_rows import track_sums
 from gwm.extras.recordings.report import event_files, section
 from gwm.extras.recordings.report import pages as recordings
 from gwm.formats.model import Model
+from gwm.formats.rle import encode_mask
 from gwm.formats.side_files import StudentRecord
 from gwm.formats.validation import Checks, write_validation
+from gwm.media.ffmpeg.clock import Clock
 from gwm.resume.verify import verify
 from gwm_model.detector.interface import NetworkOutput
 from gwm_model.images import as_pixels
@@ -145,6 +149,117 @@ def test_a_video_whose_masks_min_quality_drops_is_doubtful(monkeypatch):
     record("a.mp4", "xxxxx")
     assert segment() == DONE
     assert statuses("min_quality=0.7") == {"a.mp4": "doubtful"}
+
+
+def time_lapse(name, script):
+    """Writes the frames that `record` would into a folder, which states no rate."""
+    Path("videos", name).mkdir(parents=True)
+    with av.open(path := record("scratch.mp4", script)) as container:
+        for number, frame in enumerate(container.decode(video=0)):
+            frame.to_image().save(f"videos/{name}/{number:05d}.png")
+    path.unlink()
+
+
+def test_a_video_with_marked_frames_is_never_empty():
+    record("brief.mp4", "....xx....")
+    record("still.mp4", "....")
+    assert segment() == DONE
+    assert exported("videos.csv", "status events marked_frames") == ["doubtful 0 2", "empty 0 0"]
+    assert "2 marked frames" in exported("videos.csv", "reason")[0]
+    assert statuses("events.min_length_s=0")["brief.mp4"] == "events"
+    assert statuses("events.min_length_s=0", "events.min_area=0.5")["brief.mp4"] == "doubtful"
+
+
+def test_objects_without_a_track_are_marked_but_no_event():
+    row = {"height_px": 2, "width_px": 2, "objects_rle": [encode_mask(np.eye(2) > 0)], "object_ids": [0]}
+    row |= {"frame_index": 0, "time_s": 0.0, "duration_s": 1.0, "quality": 1.0}
+    video = Mock(has_head_objects=True, clock=Clock(0.0, 1.0, ""), rows=lambda _: [[row]])
+    activity = collect_activity(video, EventsConfig(), DecodeLimits())
+    assert (activity.num_marked, activity.candidates) == (1, {})
+
+
+def test_no_limit_in_seconds_applies_to_frames_without_a_rate(capsys):
+    time_lapse("visited", "..xxxxxxxx..x...")
+    time_lapse("glimpse", "...x....")
+    time_lapse("still", "....")
+    assert segment("frames=true", "write_objects=true", "tracks.min_length_s=1") == DONE
+    assert "tracks.min_length_s has no effect on videos that state no frame rate" in capsys.readouterr().err
+    assert statuses() == {"visited": "events", "glimpse": "events", "still": "empty"}
+    events = exported("events.csv", "video first_frame last_frame", "events.min_length_s=9")
+    assert sorted(events) == ["glimpse 3 3", "visited 12 12", "visited 2 9"]
+    assert exported("objects.csv", "video first_frame")[:2] == ["glimpse 3", "visited 2"]
+
+
+def test_a_given_rate_makes_the_limits_apply():
+    time_lapse("visited", "..x.x.....x.")
+    assert segment("frames=true", "decode.frame_rate=0.1", "decode.end_s=100") == DONE
+    assert exported("events.csv", "start_s end_s", "events.max_pause_s=10") == ["20.0 50.0"]
+
+
+def test_the_check_looks_at_every_frame_without_a_rate(monkeypatch):
+    monkeypatch.setattr(
+        check, "motion_agreements", lambda _, rows, *__: [0.0 for row in rows if row.frame_index == 101]
+    )
+    time_lapse("missed", "." * 101 + "r" + "." * 98)
+    assert segment("frames=true", "chunk_images=64") == DONE
+    assert statuses() == {"missed": "doubtful"}
+
+
+@pytest.mark.parametrize("option", ["decode.fps", "decode.start_s", "decode.end_s"])
+def test_frames_without_a_rate_are_not_selected_in_seconds(option):
+    time_lapse("lapse", "." * 30)
+    record("timed.mp4", "x" * 30)
+    assert segment("frames=true", f"{option}=1") == PARTIAL
+    assert statuses() == {"lapse": "failed", "timed.mp4": "events"}
+    assert f"states no frame rate, which {option} needs" in exported("videos.csv", "reason")[0]
+
+
+def test_a_video_that_was_begun_with_a_selection_in_seconds_goes_on(monkeypatch):
+    time_lapse("lapse", "x" * 32)
+    with monkeypatch.context() as earlier:
+        earlier.setattr("gwm.masks.plan_chunks.check_rate", Mock())
+        assert segment("frames=true", "decode.fps=12") == DONE
+    next(Path("masks/shards").iterdir()).unlink()
+    assert segment("frames=true", "decode.fps=12") == DONE
+    assert exported("videos.csv", "frames") == ["16"]
+
+
+def test_a_clip_in_seconds_needs_a_rate():
+    time_lapse("lapse", "x" * 6)
+    Path("clips.csv").write_text("path,start,end\nvideos/lapse,20,40\n")
+    words = "model=model", "report.num_samples=0", "write_files=false", "fast_path=false"
+    assert main(["segment", "clips.csv", "refused", *words]) != DONE
+    assert "which a clip in seconds needs" in next(Path("refused/quarantine").iterdir()).read_text()
+    assert main(["segment", "clips.csv", "masks", "decode.frame_rate=0.1", *words]) == DONE
+    assert exported("events.csv", "first_frame last_frame") == ["2 3"]
+
+
+def test_masks_of_a_raw_stream_have_no_time_stamps():
+    Path("videos").mkdir()
+    Path("videos/a.mjpeg").write_bytes(cv2.imencode(".jpg", SCENERY)[1].tobytes() * 3)
+    assert segment() == DONE
+    assert pq.read_table("masks/shards")["pts_s"].to_pylist() == [None] * 3
+
+
+def test_exports_start_from_the_options_of_their_job(capsys):
+    record("03-04-2026_143000.mp4", "xxxxx" + "." * 20 + "xxxxx")
+    assert segment("clock.pattern=%d-%m-%Y_%H%M%S", "events.max_pause_s=3") == DONE
+    (start,) = exported("events.csv", "clock_start")
+    assert start.startswith("2026-04-03")
+    assert gwm.events("masks")["clock_start"].to_pylist() == [start]
+    assert exported("events.csv", "clock_start", "events.max_pause_s=1")[0] == start
+    assert len(gwm.events("masks", events={"max_pause_s": 1})) == 2
+    assert exported("events.csv", "clock_start", "clock.from_names=false") == [""]
+
+    shutil.copytree("videos", "more")
+    assert (
+        main(["segment", "more", "masks", "model=model", "fast_path=false", "clock.pattern=%d-%m-%Y_%H%M%S"])
+        == DONE
+    )
+    capsys.readouterr()
+    assert main(["export", "masks", "events.csv"]) not in (DONE, PARTIAL)
+    assert "events.max_pause_s=1.0 or events.max_pause_s=3.0" in capsys.readouterr().err
+    assert exported("events.csv", "clock_start", "events.max_pause_s=3") == [start] * 2
 
 
 def test_videos_are_listed_even_if_none_has_masks():

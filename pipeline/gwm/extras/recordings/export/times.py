@@ -371,8 +371,8 @@ def write_table(config: ExportConfig) -> Counter[str]:
     table.write(config)
     if untimed := [name for name, video in videos.masks.items() if not has_seconds(video)]:
         inform(
-            f"gwm: times and speeds are empty for inputs that state no frame rate, such as {printable(untimed[0])}: "
-            "gwm segment takes one as decode.frame_rate."
+            f"gwm: times and speeds are empty for inputs that state no frame rate, such as {printable(untimed[0])}, "
+            "and no limit in seconds applies to them: gwm segment takes a rate as decode.frame_rate."
         )
     return videos.counts
 

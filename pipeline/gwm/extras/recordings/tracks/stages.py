@@ -17,12 +17,13 @@ import pyarrow as pa
 from gwm.common.console import printable, without_secrets
 from gwm.common.errors import UnitError
 from gwm.common.torch_setup import keeping_torch_settings, set_up_torch
-from gwm.config import SegmentConfig
+from gwm.config import SegmentConfig, TracksConfig
 from gwm.engine.job import Job
 from gwm.engine.stage import Stage
 from gwm.extras.recordings.algorithms.tracks.detection import DETECTION, detect, working_size
 from gwm.extras.recordings.algorithms.tracks.singles import Survey, survey_masks
 from gwm.extras.recordings.algorithms.tracks.window import LinkSettings
+from gwm.extras.recordings.time_of_day import has_seconds
 from gwm.extras.recordings.tracks.cuts import shot_starts
 from gwm.extras.recordings.tracks.files import (
     DetectionParameters,
@@ -47,6 +48,7 @@ from gwm.formats.manifest import ShardEntry, write_part
 from gwm.formats.objects import ObjectList, ObjectRecord, has_all_ids, with_ids_withdrawn, with_objects
 from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed
+from gwm.media.ffmpeg.index import FPS
 from gwm.media.frames import FrameList, all_frames, closing_video
 from gwm.media.runs import continued, keyframes_before
 from gwm.media.video import probe
@@ -61,6 +63,8 @@ SURVEY_SIDE_PX = 512
 """Surveyed masks are shrunk to at most this longer side."""
 SEPARATOR_PROGRESS_STEPS = 20
 """The progress bar counts the fitting of one video's separator as this many steps."""
+UNTIMED_HIDDEN_FRAMES = 96
+"""In a video without known times, an object may be hidden for this many frames."""
 NO_DETECTIONS = FrameDetections(np.zeros(0, DETECTION), [])
 
 Row = Mapping[str, Any]
@@ -291,7 +295,7 @@ class TrackObjects(_TrackingStage[VideoToTrack]):
             step_s=masks.clock.step_s,
             size_px=masks.size_px,
             has_whole_objects=self._output.record.frames_as_stills,
-            **asdict(self._config.tracks),
+            **asdict(self._config.tracks if has_seconds(masks) else _without_seconds(self._config.tracks)),
         )
         ids_by_frame = self._link(unit, masks, settings)
         classes = TrackClasses()
@@ -372,6 +376,12 @@ class TrackObjects(_TrackingStage[VideoToTrack]):
         }  # the manifest tells shards apart by their size
         written = self._output.write_shard(entry.unit, table.replace_schema_metadata(metadata))
         return replace(written, versions=entry.versions)
+
+
+def _without_seconds(config: TracksConfig) -> TracksConfig:
+    """Returns the options for a video whose times are unknown: no track is too brief, and gaps count in frames."""
+    max_hidden_s = UNTIMED_HIDDEN_FRAMES / FPS if config.max_hidden_s else 0.0
+    return replace(config, min_length_s=0.0, max_hidden_s=max_hidden_s)
 
 
 def _objects_by_row(
