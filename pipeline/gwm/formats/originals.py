@@ -11,7 +11,16 @@ from gwm.config import DecodeLimits
 from gwm.formats.masks import MaskRow, frame_path
 from gwm.inputs.file_kinds import is_nameless
 from gwm.inputs.files import shown
-from gwm.inputs.kinds import TIFF_SUFFIXES, VIDEO_SUFFIXES, Member, Source, is_web, member_at, suffix_of
+from gwm.inputs.kinds import (
+    ANIMATION_SUFFIXES,
+    TIFF_SUFFIXES,
+    VIDEO_SUFFIXES,
+    Member,
+    Source,
+    is_web,
+    member_at,
+    suffix_of,
+)
 from gwm.inputs.legacy_names import escaped, input_url
 from gwm.inputs.lists import name_today
 from gwm.inputs.repeats import file_behind, without_row
@@ -103,7 +112,7 @@ class Inputs:
         if suffix in VIDEO_SUFFIXES or is_web(self._url(row)):
             return True
         url = self._url(row)
-        may_be_file = suffix in TIFF_SUFFIXES or is_nameless(row.source)
+        may_be_file = suffix in TIFF_SUFFIXES | ANIMATION_SUFFIXES or is_nameless(row.source)
         return may_be_file and (member_at(url) is not None or not storage.is_folder(url))
 
     def _url(self, row: MaskRow) -> str:

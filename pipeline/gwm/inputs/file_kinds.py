@@ -10,13 +10,16 @@ from typing import BinaryIO, TypeVar
 
 from gwm.common.errors import UnitError
 from gwm.config import DecodeLimits
+from gwm.inputs.animations import AnimationSearch, is_animation
 from gwm.inputs.files import present
 from gwm.inputs.kinds import (
     A_SUFFIX,
+    ANIMATION_SUFFIXES,
     ARCHIVE_SUFFIXES,
     DOUBTFUL_SUFFIXES,
     FIRST_BYTES,
     KINDS,
+    RARELY_ANIMATED,
     Kind,
     is_web,
     kind_by_content,
@@ -25,13 +28,13 @@ from gwm.inputs.kinds import (
 from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.tiff import describes_positions, is_stack, is_stack_at_a_glance, num_positions
 from gwm.io import storage
-from gwm_model.image_io.decoding import TIFF_MARK
+from gwm_model.image_io.decoding import JPEG_MARK, TIFF_MARK
 
 T = TypeVar("T")
 READERS, READ_AT_ONCE = 32, 1000
 """The number of threads that detect file types by content, and the number of files per batch."""
 DIRECTORY_BYTES = 2**14
-"""The read-ahead when inspecting a remote TIFF, which is enough for the tags of one page."""
+"""The read-ahead when inspecting a remote file, which is enough for the tags of a TIFF's page."""
 AXES_LIMITS = DecodeLimits(timeout_s=60.0)
 """Limits for reading the axes of a TIFF while inputs are listed."""
 AXES_SANDBOXES = Semaphore(4)
@@ -48,7 +51,7 @@ def _is_no_suffix(suffix: str) -> bool:
 
 
 def with_kinds(
-    files: Iterable[tuple[str, T]], tiff_axes: str | None = None
+    files: Iterable[tuple[str, T]], tiff_axes: str | None, animations: AnimationSearch
 ) -> Iterator[tuple[str, T, Kind | None]]:
     """Yields each (URL, value) with its kind or None, by suffix or, if need be, by content.
 
@@ -57,21 +60,33 @@ def with_kinds(
     files = iter(files)
     while some := list(islice(files, READ_AT_ONCE)):
         urls = [url for url, _ in some]
-        kinds = kinds_of(urls, [*map(suffix_of, urls)], tiff_axes)
+        kinds = kinds_of(urls, [*map(suffix_of, urls)], tiff_axes, animations)
         yield from ((url, other, kind) for (url, other), kind in zip(some, kinds, strict=True))
 
 
-def kinds_of(urls: Sequence[str], suffixes: Sequence[str], tiff_axes: str | None) -> list[Kind | None]:
+def kinds_of(
+    urls: Sequence[str], suffixes: Sequence[str], tiff_axes: str | None, animations: AnimationSearch
+) -> list[Kind | None]:
     """Returns the kinds of files with these suffixes. Those whose content decides are read side by side."""
     kinds = [*map(KINDS.get, suffixes)]
     unclear = {suffix for suffix in {*suffixes} if suffix in DOUBTFUL_SUFFIXES or _is_no_suffix(suffix)}
-    if unclear:
-        places = [at for at, suffix in enumerate(suffixes) if suffix in unclear]
-        places = [at for at in places if kinds[at] is None or is_doubtful(urls[at])]
+
+    def look_into(places: Sequence[int]) -> None:
         with ThreadPoolExecutor(READERS) as threads:
             found = threads.map(lambda at: _look_into(urls[at], tiff_axes), places)
             for at, kind in zip(places, found, strict=True):
                 kinds[at] = kind
+
+    if unclear:
+        places = [at for at, suffix in enumerate(suffixes) if suffix in unclear]
+        look_into([at for at in places if kinds[at] is None or is_doubtful(urls[at])])
+    if urls and not is_web(urls[0]) and not RARELY_ANIMATED.isdisjoint(suffixes):
+        places = [at for at, suffix in enumerate(suffixes) if suffix in RARELY_ANIMATED]
+        first = places[: animations.take(len(places), is_local=storage.is_local(urls[places[0]]))]
+        look_into(first)
+        animations.has_found |= any(kinds[at] == "video" for at in first)
+        if animations.has_found:
+            look_into(places[len(first) :])
     return kinds
 
 
@@ -84,12 +99,19 @@ def _look_into(url: str, tiff_axes: str | None) -> Kind | None:
     """Returns a file's kind by its content, or else by its suffix; None for a folder or a missing file."""
     kind = KINDS.get(suffix_of(url))
     with suppress(UnitError), present(url):
+        if suffix_of(url) in ANIMATION_SUFFIXES:
+            return "video" if _inspected(url, is_animation) else kind
         start = b"" if kind == "image" else storage.read_bytes(url, 0, FIRST_BYTES)
         if kind == "image" or TIFF_MARK.match(start):
             if not _is_stack_at(url, tiff_axes):
                 return "image"
             return "archive" if kind == "image" and _has_positions(url, tiff_axes) else "video"
-        return kind_by_content(start) or kind
+        kind = kind_by_content(start) or kind
+        return (
+            "video"
+            if kind == "image" and not start.startswith(JPEG_MARK) and _inspected(url, is_animation)
+            else kind
+        )
     return kind if kind == "image" else None
 
 

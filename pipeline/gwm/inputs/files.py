@@ -18,6 +18,7 @@ from gwm.common.console import split_mark, without_secrets
 from gwm.common.errors import BadUrlError, GwmError, ProxyError, UnitError, as_reason
 from gwm.common.limits import MAX_FOLDER_DEPTH
 from gwm.config import DecodeLimits
+from gwm.inputs.animations import AnimationSearch, is_animation
 from gwm.inputs.archives import (
     ALL_FIELDS,
     BROKEN,
@@ -30,7 +31,9 @@ from gwm.inputs.archives import (
 )
 from gwm.inputs.columns import partition_columns
 from gwm.inputs.kinds import (
+    OFTEN_ANIMATED,
     PARQUET,
+    RARELY_ANIMATED,
     TIFF_SUFFIXES,
     Member,
     Source,
@@ -98,17 +101,23 @@ def present(url: str) -> Iterator[None]:
 
 
 def _with_stacks(reader: Reader, index: Index, tiff_axes: str | None) -> Iterator[ArchiveEntry]:
-    """Yields an archive's entries, with each TIFF stack as a video, or as one for each of its stage positions."""
+    """Yields an archive's entries, with each animation and TIFF stack as a video, or one for each stage position."""
+    animations = AnimationSearch()
     for entry in index.entries:
         videos = []
-        is_tiff = isinstance(reader, PositionsReader) or suffix_of(entry.name) in TIFF_SUFFIXES
-        if is_tiff and not isinstance(reader, ParquetReader):
+        suffix = suffix_of(entry.name)
+        is_tiff = isinstance(reader, PositionsReader) or suffix in TIFF_SUFFIXES
+        is_tried = suffix in RARELY_ANIMATED and animations.take(1, is_local=False)
+        if (is_tiff or is_tried or suffix in OFTEN_ANIMATED) and not isinstance(reader, ParquetReader):
             with suppress(UnitError, *BROKEN):  # the stage that reads it says so
                 file, size_bytes = reader.open(entry.position, entry.name)
                 is_read = index.seek_cost > 1 and size_bytes < SMALL_BYTES  # gzip goes back only to its start
-                tiff = BytesIO(file.read()) if is_read else cast("BinaryIO", file)
-                if is_stack(tiff, tiff_axes):
-                    positions = range(num_positions(tiff, tiff_axes))
+                image = BytesIO(file.read()) if is_read else cast("BinaryIO", file)
+                if not is_tiff and is_animation(image):
+                    videos = [entry.name]
+                    animations.has_found |= suffix in RARELY_ANIMATED
+                elif is_tiff and is_stack(image, tiff_axes):
+                    positions = range(num_positions(image, tiff_axes))
                     videos = [position_name(entry.name, each) for each in positions] or [entry.name]
         yield from [entry._replace(name=name, kind="video") for name in videos] or [entry]
 

@@ -16,14 +16,17 @@ import numpy.typing as npt
 
 from gwm.common.console import REFUSED, say_once, split_mark
 from gwm.config import DecodeLimits
+from gwm.inputs.animations import AnimationSearch
 from gwm.inputs.clip_lists import clips_of
 from gwm.inputs.columns import KEY, hash_of, kept, plain
 from gwm.inputs.file_kinds import READ_AT_ONCE, is_doubtful, is_nameless, with_kinds
 from gwm.inputs.headings import cells_named
 from gwm.inputs.kinds import (
+    ANIMATION_SUFFIXES,
     ARCHIVE_SUFFIXES,
     KINDS,
     MISSING,
+    RARELY_ANIMATED,
     TIFF_SUFFIXES,
     Kind,
     Source,
@@ -87,6 +90,7 @@ class ListedSources:
     clip_column: str | None = None
     tiff_axes: str | None = None
     _is_mixed: bool | None = field(default=None, init=False)
+    _animations: AnimationSearch = field(default_factory=AnimationSearch, init=False)
     _names: _Seen = field(default_factory=_Seen, init=False)
     _rows: _Seen = field(default_factory=_Seen, init=False)
     """The names with their `row_hash`, of the rows that have a key or kept columns."""
@@ -151,11 +155,20 @@ class ListedSources:
             kind = "archive" if self.archives and suffix in ARCHIVE_SUFFIXES else KINDS.get(suffix)
             if suffix == FRAMES_SUFFIX and member_at(url):  # in gwm's own list of an archive's videos
                 kind = "frames"
+            elif suffix in ANIMATION_SUFFIXES and member_at(url) and self.usual == "video":
+                kinds[url] = "video"
+                continue
             kinds[url] = kind or self.usual
-            if (kind is None or is_doubtful(url)) and not url.startswith(REFUSED):
+            if (kind is None or suffix in RARELY_ANIMATED or is_doubtful(url)) and not url.startswith(
+                REFUSED
+            ):
                 unknown.append(url)
-        for url, _, kind in with_kinds(((url, None) for url in unknown if not is_web(url)), self.tiff_axes):
-            may_be_folder = not storage.is_local(url) or ("\0" not in url and storage.is_folder(url))
+        for url, _, kind in with_kinds(
+            ((url, None) for url in unknown if not is_web(url)), self.tiff_axes, self._animations
+        ):
+            may_be_folder = not kind and (
+                not storage.is_local(url) or ("\0" not in url and storage.is_folder(url))
+            )
             kinds[url] = kind or ("frames" if may_be_folder else self.usual)
         return kinds | self._kinds_on_web([url for url in unknown if is_web(url) and is_nameless(url)])
 

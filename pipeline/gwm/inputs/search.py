@@ -14,6 +14,7 @@ from gwm.common.console import without_secrets
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
 from gwm.inputs import clip_lists
+from gwm.inputs.animations import AnimationSearch
 from gwm.inputs.columns import KEY
 from gwm.inputs.file_kinds import is_nameless, kinds_of, with_kinds
 from gwm.inputs.files import is_there, present
@@ -143,6 +144,7 @@ class Search:
     metadata: dict[str, File] = field(default_factory=dict)
     """The metadata files that the listing has shown, by URL, whether or not they match the pattern."""
     annotations: AnnotationFolders = field(default_factory=AnnotationFolders)
+    animations: AnimationSearch = field(default_factory=AnimationSearch)
     with_metadata: set[str] = field(default_factory=set)
     """Folders with a Hugging Face metadata file, whose numbered images are not taken for video frames."""
     tables: list[Source] | None = field(default_factory=list)
@@ -196,7 +198,9 @@ class Search:
                 table = Source(url=url, name=name, kind="archive")
                 yield from self._of_lists([table], input_root(spec), is_one=True)
             else:
-                ((_, file, kind),) = with_kinds([(url, storage.details(url))], self.limits.tiff_axes)
+                ((_, file, kind),) = with_kinds(
+                    [(url, storage.details(url))], self.limits.tiff_axes, self.animations
+                )
                 found = self._one(file, name, kind)
                 yield from (
                     found if is_web(url) else self._described(found, posixpath.dirname(url), is_listed=False)
@@ -366,7 +370,7 @@ class Search:
     def _by_folder_and_kind(self, page: Files) -> Iterator[tuple[str, Kind | None, Files]]:
         """Yields a page in runs of one folder and one kind. Files that can only be skipped are counted instead."""
         suffixes = suffixes_of(page)
-        kinds = kinds_of(page.urls, suffixes, self.limits.tiff_axes)
+        kinds = kinds_of(page.urls, suffixes, self.limits.tiff_axes, self.animations)
         if None in kinds:  # such as the JSON file and the caption beside each image
             useful = ARCHIVE_SUFFIXES | (LIST_SUFFIXES - {".txt"} if self.tables is None else LIST_SUFFIXES)
             is_kept = [bool(kind) or suffix in useful for kind, suffix in zip(kinds, suffixes, strict=True)]

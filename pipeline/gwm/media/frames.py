@@ -52,6 +52,8 @@ class FrameList:
     """For a video file with more than 8 bits, the values of some of its frames."""
     timed: bool = False
     """For a video file, whether `pts` are the container's timestamps rather than frame indices."""
+    is_progressive: bool = False
+    """For a video file, whether frames that are flagged as interlaced keep all their lines."""
     version: str = ""
     """The video file's version when it was indexed, to detect that it was replaced."""
 
@@ -112,6 +114,7 @@ class FrameList:
             tiff_frames=frames.tiff_frames,
             levels=frames.levels,
             timed=frames.timed,
+            is_progressive=frames.is_progressive,
             version=frames.version,
             size_px=(height_px, width_px),
             num_threads=num_threads,
@@ -179,6 +182,7 @@ def all_frames(source: Source, index: VideoIndex) -> FrameList:
         tiff_frames=tuple(index.tiff_frames),
         levels=tuple(index.levels),
         timed=index.timed,
+        is_progressive=index.is_progressive,
         version=index.version,
     )
 

@@ -18,6 +18,7 @@ from av.video.stream import VideoStream
 
 from gwm.common.errors import GwmError, UnitError
 from gwm.common.text import text_of
+from gwm.inputs.animations import is_webp
 from gwm.inputs.files import frames_in_archive, open_input, present
 from gwm.inputs.frame_names import frames_among, is_reordered
 from gwm.inputs.image_files import look_at_image, value_range_here
@@ -28,6 +29,7 @@ from gwm.media.ffmpeg.index import PLAIN, Look, VideoIndex, check_limits, first_
 from gwm.media.ffmpeg.pixels import upright
 from gwm.media.ffmpeg.streams import Reader, SeekPoint, errors_of, open_stream
 from gwm.media.stacks import Stack
+from gwm.media.webp import WebpReader
 from gwm_model.image_io.tiff.layout import Frame
 from gwm_model.image_io.tiff.times import LONGEST_STEP_S, SHORTEST_STEP_S
 from gwm_model.image_io.value_range import Levels
@@ -78,7 +80,7 @@ def _probe_clip(source: Source, span: Span) -> VideoIndex:
                 f"{source.name} begins after its video's last frame, which is {len(index.pts) - 1}"
             )
         return replace(index, span_frames=range(int(start), int(min(end, len(index.pts)))))
-    if len(index.pts) and start > (last_s := index.times_s[-1]):
+    if len(index.pts) and index.stamps != "none" and start > (last_s := index.times_s[-1]):
         raise UnitError(
             f"{source.name} begins after its video's last frame, at {last_s:.3f} s: clips are in seconds"
         )
@@ -90,6 +92,8 @@ def _probe_video(source: Source) -> VideoIndex:
         if is_tiff(file):
             with closing(Stack(source.url, file)) as stack:
                 index = stack.index()
+        elif is_webp(file):
+            index = WebpReader(source.url, file).index()
         else:
             index = probe_file(source.url, source.name, file, has_value_range=bool(value_range_here()))
         return replace(index, version=storage.version_of(file))
@@ -102,7 +106,7 @@ def size_and_look(source: Source) -> tuple[tuple[int, int], Look]:
     index = None
     if source.kind == "video":
         with errors_of(source.url), open_input(source.url) as file:
-            index = None if is_tiff(file) else first_look(source.url, source.name, file)
+            index = None if is_tiff(file) or is_webp(file) else first_look(source.url, source.name, file)
     index = index or probe(source)
     return (index.height_px, index.width_px), index.look
 
@@ -170,6 +174,7 @@ def decode_frames(
     tiff_frames: Sequence[Frame] = (),
     levels: Sequence[Levels] = (),
     timed: bool,
+    is_progressive: bool = False,
     version: str = "",
     size_px: tuple[int, int],
     num_threads: int = 1,
@@ -180,8 +185,8 @@ def decode_frames(
     """Decodes the frames at the ascending timestamps `pts`, and returns them upright at `size_px`.
 
     The `seek_*` arguments and `checksums` give each frame's `SeekPoint`, and `tiff_frames` its pages in a TIFF stack.
-    `levels` are those of the index. A fourth channel is alpha. Raises UnitError if the file's `version` has changed, or
-    if a frame cannot be decoded, unless `skip_broken` omits it.
+    `levels` and `is_progressive` are those of the index. A fourth channel is alpha. Raises UnitError if the file's
+    `version` has changed, or if a frame cannot be decoded, unless `skip_broken` omits it.
 
     With `keep_open`, the next call continues where this one ended, until `close_video`. So a long video that is read in
     clips is decoded once, even if these overlap by a few frames.
@@ -196,7 +201,7 @@ def decode_frames(
         cleanup.callback(close_video)
         video = _open_video(url, version, timed, num_threads, pts, size_px)
         video.tiff_frames = dict(zip(pts, tiff_frames, strict=False))
-        video.levels = levels
+        video.levels, video.is_progressive = levels, is_progressive
         missing = [i for i in range(len(pts)) if not video.read(places[i], frames[i], following[i])]
         if keep_open:
             video.hold(pts, frames, missing)
@@ -222,12 +227,15 @@ class _Video:
         self.tiff_frames: dict[int, Frame] = {}
         """For a TIFF stack, the pages of the frames that are read next, by their numbers."""
         self.levels: Sequence[Levels] = ()
-        """As in the video's index."""
+        """As in the video's index, like the next."""
+        self.is_progressive = False
         with ExitStack() as opened:
             file = opened.enter_context(_open_file(url, version))
-            self._reader: Reader | Stack
+            self._reader: Reader | WebpReader | Stack
             if is_tiff(file):
                 self._reader = Stack(url, file)
+            elif is_webp(file):
+                self._reader = WebpReader(url, file)
             else:
                 self._reader = Reader(url, file, timed=timed, num_threads=num_threads, far_frames=FAR_FRAMES)
             opened.callback(self._reader.close)
@@ -258,7 +266,15 @@ class _Video:
         if decoded is None:
             return False
         channels, height_px, width_px = frame.shape
-        frame[:] = upright(decoded, channels, height_px, width_px, self.levels, self._reformatter)
+        frame[:] = upright(
+            decoded,
+            channels,
+            height_px,
+            width_px,
+            self.levels,
+            self._reformatter,
+            is_progressive=self.is_progressive,
+        )
         return True
 
     def close(self) -> None:

@@ -97,7 +97,10 @@ class FinishedInputs:
         """Divides the results of a still image into at most one valid result, and the outdated ones."""
         best_first = [result for result, _ in self._matcher.results_of(image)]
         if best_first and self._is_valid(best_first[0], image):
-            return ImageResults(valid=best_first[0], outdated=best_first[1:])
+            best, *others = best_first
+            if best.entry.video_units:  # an animation that this listing has not looked into
+                others = [each for each in others if not (each.is_current and each.entry.video_units)]
+            return ImageResults(valid=best, outdated=others)
         return ImageResults(valid=None, outdated=best_first)
 
     def _is_valid(self, result: Held, image: Source) -> bool:

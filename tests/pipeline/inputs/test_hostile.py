@@ -233,7 +233,8 @@ def test_every_image_is_loaded_or_says_why_not(
     ends = {}
     for chunk in segment_stages.pass_on(config, LoadChunk):
         loaded = iter(chunk.loaded.pictures)
-        for name, error in zip(chunk.chunk.names, chunk.loaded.errors, strict=True):
+        names = [*chunk.chunk.names] * (len(chunk.loaded.errors) if chunk.chunk.is_video else 1)
+        for name, error in zip(names, chunk.loaded.errors, strict=True):
             ends[name] = {"quarantined" if error else "done"}
             if error:
                 check_reason(error)

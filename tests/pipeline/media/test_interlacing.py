@@ -1,5 +1,6 @@
 """An interlaced video gives the frames of a progressive one: its first fields, under the same numbers."""
 
+from collections.abc import Container
 from fractions import Fraction
 from pathlib import Path
 from typing import Any
@@ -27,11 +28,17 @@ def field_picture(number: int) -> np.ndarray:
 
 
 def written(
-    path: Path, codec: str, order: str, rotation_deg: int = 0, still: np.ndarray | None = None
+    path: Path,
+    codec: str,
+    order: str,
+    rotation_deg: int = 0,
+    still: np.ndarray | None = None,
+    moving: Container[int] = (),
+    num_frames: int = NUM_FRAMES,
 ) -> FrameList:
     """Writes a video whose fields are in the `order` tff or bff; or with `prog`, their first ones as whole frames.
 
-    A `still` picture takes the place of all fields.
+    A `still` picture takes the place of all fields, except in the frames that are `moving`.
     """
     with av.open(str(path), "w") as container:
         flags = {} if order == "prog" else {"flags": "+ildct+ilme"}
@@ -44,14 +51,14 @@ def written(
             width=SIZE[1], height=SIZE[0], format="yuv420p", time_base=Fraction(1, 25)
         )
         marking.link_nodes(source, marking.add("setfield", order), marking.add("buffersink")).configure()
-        for number in range(NUM_FRAMES):
-            woven = field_picture(2 * number)
+        for number in range(num_frames):
+            woven = field_picture(2 * number % 12)
             if order != "prog":
                 later_rows = slice(int(order == "tff"), None, 2)
-                woven[later_rows] = field_picture(2 * number + 1)[later_rows]
-            frame = av.VideoFrame.from_ndarray(woven if still is None else still, "rgb24").reformat(
-                format="yuv420p"
-            )
+                woven[later_rows] = field_picture(2 * number % 12 + 1)[later_rows]
+            frame = av.VideoFrame.from_ndarray(
+                woven if still is None or number in moving else still, "rgb24"
+            ).reformat(format="yuv420p")
             frame.pts = number
             marking.vpush(frame)
             container.mux(stream.encode(marking.vpull()))
@@ -86,3 +93,15 @@ def test_progressive_frames_that_are_flagged_as_interlaced_keep_all_lines(
     wires[5::8] = 220  # the first field has none of them
     frames = written(tmp_path / f"flagged{suffix}", codec, "tff", still=wires).read(*SIZE, DecodeLimits())
     assert np.abs(frames[:, 1].astype(int) - wires[..., 1]).max() < 30
+
+
+@pytest.mark.parametrize(
+    ("codec", "suffix", "num_frames"),
+    [("libx264", ".mts", 6), ("mpeg2video", ".avi", 6), ("mpeg2video", ".ts", 200)],
+)
+def test_combing_is_judged_once_for_a_video(tmp_path: Path, codec: str, suffix: str, num_frames: int) -> None:
+    wires = np.full((*SIZE, 3), 40, np.uint8)
+    wires[5::8] = 220
+    moving = range(num_frames * 2 // 3, num_frames - 1)
+    video = written(tmp_path / f"a{suffix}", codec, "tff", still=wires, moving=moving, num_frames=num_frames)
+    assert video.pick([0, num_frames - 1]).read(*SIZE, DecodeLimits()).max() < 100, "both show one field too"

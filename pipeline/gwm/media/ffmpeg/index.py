@@ -7,6 +7,7 @@ stamps are missing or out of order, frames are counted from the keyframe before 
 
 import os
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from dataclasses import dataclass, field, replace
 from fractions import Fraction
 from functools import partial
@@ -36,12 +37,13 @@ from gwm.media.ffmpeg.clock import (
     steady_times,
 )
 from gwm.media.ffmpeg.mp4 import Tables
-from gwm.media.ffmpeg.pixels import is_deep, quarter_turns
-from gwm.media.ffmpeg.streams import Listed, Numbers, open_stream
+from gwm.media.ffmpeg.pixels import is_combed, is_deep, quarter_turns
+from gwm.media.ffmpeg.streams import Listed, Numbers, Reader, SeekPoint, open_stream
 from gwm.media.video_levels import sampled_levels
 from gwm_model.image_io.tiff.layout import Frame
 from gwm_model.image_io.tiff.pixels import TiffFrame
 from gwm_model.image_io.value_range import Levels
+from gwm_model.images import anchor_positions
 
 UNTIMED_CONTAINERS = frozenset({"avi"})
 UNTIMED_CODECS = frozenset({("asf", "h264"), ("asf", "hevc")})
@@ -58,6 +60,8 @@ LONGEST_LEAD_S = 600.0
 """The most audio or undecodable video that may precede the first frame. A longer gap means unrelated timestamps."""
 FRAMES_TRIED = 16
 """The number of frames that are decoded to verify the timestamps that were listed from packets."""
+FRAMES_JUDGED = 64
+"""So many frames from all over a video that is flagged as interlaced are examined for combing."""
 FPS = 24
 """The frame rate assumed for frames without timestamps, and for a single frame."""
 
@@ -113,6 +117,8 @@ class VideoIndex:
     num_undecodable: int = 0
     """The number of frames in the file that FFmpeg does not output. They get no frame index."""
     has_sound: bool = False
+    is_progressive: bool = False
+    """Whether the frames are flagged as interlaced, but show no combing, so that they keep all their lines."""
     is_revised: bool = False
     """Whether the frames are numbered otherwise than the first stream's packets. It is part of the shards' names."""
     start_s: float | None = None
@@ -263,9 +269,30 @@ def probe_file(url: str, name: str, file: BinaryIO, *, has_value_range: bool) ->
         is_revised=index.is_revised or is_other_stream or is_rescaled,
         start_s=_zero_s(index.pts_s, start_s),
         stated=stated,
+        is_progressive=first.interlaced_frame and not _shows_combing(url, file, index),
         levels=sampled_levels(partial(_deep_frames, url, file)) if is_deep(first.format) else (),
         stamps=raw_stamps if kind in RAW_STREAMS else index.stamps,
     )
+
+
+def _shows_combing(url: str, file: BinaryIO, index: VideoIndex) -> bool:
+    """Whether any of FRAMES_JUDGED frames is combed. They are keyframes if there are enough, which spares decoding."""
+    keys = index.keyframe_pts
+    pts = np.intersect1d(keys, index.pts) if len(keys) >= FRAMES_JUDGED else index.pts
+    allow_more_time(len(pts) * index.height_px * index.width_px / SLOWEST_PIXELS_PER_S)
+    with closing(Reader(url, file, timed=index.timed, num_threads=1, far_frames=FRAMES_TRIED)) as reader:
+        for stamp in pts[anchor_positions(len(pts), FRAMES_JUDGED)].tolist():
+            place = SeekPoint(stamp, streams.NO_TIME)
+            if (key := np.searchsorted(keys, stamp, side="right") - 1) >= 0:
+                counted = (
+                    ()
+                    if index.timed
+                    else (index.keyframe_dts[key], index.keyframe_bytes[key], index.checksums[stamp])
+                )
+                place = SeekPoint(stamp, *map(int, (keys[key], *counted)))
+            if (frame := reader.find(place)) is not None and frame.interlaced_frame and is_combed(frame):
+                return True
+    return False
 
 
 def _deep_frames(url: str, file: BinaryIO, count: int) -> Iterator[TiffFrame]:

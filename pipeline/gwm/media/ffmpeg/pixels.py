@@ -65,7 +65,7 @@ def _matrix_of(frame: VideoFrame) -> Colorspace | None:
     return Colorspace.ITU709 if frame.height >= HD_LINES else Colorspace.ITU601
 
 
-def _is_combed(frame: VideoFrame) -> bool:
+def is_combed(frame: VideoFrame) -> bool:
     """Whether a frame's two fields show different moments. Camcorders flag progressive frames as interlaced too."""
     grey = frame.reformat(format="gray", src_colorspace=_matrix_of(frame), interpolation=EXACT, threads=1)
     rows = _as_array(grey.planes[0])
@@ -141,15 +141,18 @@ def upright(
     width_px: int,
     levels: Sequence[Levels] = (),
     reformatter: VideoReformatter | None = None,
+    *,
+    is_progressive: bool = False,
 ) -> npt.NDArray[np.uint8]:
     """Converts a frame to an upright array [channels, H, W]: RGB on a plain background, or RGBA.
 
-    It is deinterlaced and resized before colour conversion, then rotated by the file's display matrix. `levels` are
-    those of an `is_deep` frame's video. Reusing a `reformatter` across frames saves a quarter of the time.
+    It is deinterlaced, unless its video `is_progressive`, and resized before colour conversion, then rotated by the
+    file's display matrix. `levels` are those of an `is_deep` frame's video. Reusing a `reformatter` across frames saves
+    a quarter of the time.
     """
     has_alpha = any(component.is_alpha for component in frame.format.components)
     turns = quarter_turns(frame)
-    if frame.interlaced_frame and frame.height % 2 == 0 and _is_combed(frame):
+    if frame.interlaced_frame and frame.height % 2 == 0 and not is_progressive:
         frame = _first_field(frame)
     if is_deep(frame.format):
         frame = _in_8_bits(frame, levels)
