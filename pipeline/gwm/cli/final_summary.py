@@ -129,7 +129,13 @@ def _what_was_scored(summary: Summary, source: str) -> str:
         )
     if "only_in_new" in summary:
         images = counted(summary["images"], "image")
-        return f"The two outputs have a mean agreement of {100 * summary['agreement']:.1f} per cent: {images}"
+        of_objects = (
+            f", and their objects of {100 * summary['object_agreement']:.1f}"
+            if "object_agreement" in summary
+            else ""
+        )
+        mean = f"{100 * summary['agreement']:.1f}"
+        return f"The two outputs have a mean agreement of {mean} per cent{of_objects}: {images}"
     if "hota" in summary:
         videos = counted(len(summary["sequences"]), "video")
         return (
@@ -274,7 +280,9 @@ def _how_it_went(summary: Summary, output: str) -> str:
         figures = f"{100 * compared['trained']:.1f}, and {100 * baseline:.1f} for the {name} model"
         return f"{measure}: {figures}, a gain of {gain_in_words(compared)}; see {storage.join(output, NAME)}."
     if "only_in_new" in summary:
-        unpaired = summary["only_in_new"] + summary["only_in_old"] + summary["of_another_size"]
+        unpaired = sum(
+            summary[name] for name in ("only_in_new", "only_in_old", "of_another_size", "of_another_input")
+        )
         others = f", and {unpaired:,} more could not be compared" * bool(unpaired)
         return f"The agreement is below 50 per cent on {counted(summary['below_half'], 'image')}{others}."
     scores = summary.get("sequences", {})

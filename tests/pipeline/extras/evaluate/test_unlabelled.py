@@ -23,8 +23,8 @@ from gwm.formats.rle import encode_mask, overlap_areas
 from gwm.formats.seen_videos import marks_of
 from gwm_model import load_segmenter
 from tests.helpers.fixed_camera import footage
-from tests.helpers.stages import StagesOfPrepare
-from tests.helpers.written_masks import FAR, NEAR, SIZE, drawn, row_of
+from tests.helpers.stages import StagesOfPrepare, moving_texture
+from tests.helpers.written_masks import FAR, NEAR, SIZE, Masks, drawn, row_of
 
 Evaluate = Callable[..., Any]
 HALF_OF_NEAR = (5, 5, 10, 10)
@@ -109,6 +109,9 @@ def test_two_outputs_are_paired_by_name_and_the_largest_differences_are_shown(
         "only_in_new": 1,
         "only_in_old": 1,
         "of_another_size": 1,
+        "of_another_input": 0,
+        "other_objects": 0,
+        "other_classes": 0,
     }
     page = Path("scores/report.html").read_text()
     assert page.index("&lt;img src=x&gt;.png") < page.index("lost.png")
@@ -140,6 +143,54 @@ def test_masks_of_a_subfolder_are_compared_with_those_of_the_whole(evaluate: Eva
     for outputs in (("whole", "part"), ("part", "whole")):
         summary = evaluate(*outputs)
         assert (summary["images"], summary["agreement"]) == (1, 1)
+
+
+def test_only_masks_of_the_same_files_are_compared(evaluate: Evaluate, tiny_model: str) -> None:
+    def write_inputs(seed: int, *names: str) -> None:
+        frames = moving_texture(3, 32, 48, seed)
+        for name in names:
+            if name.endswith(".mp4"):
+                write_video(f"in/{name}", frames)
+            else:
+                cv2.imwrite(f"in/{name}", frames[0])
+
+    Path("in").mkdir()
+    write_inputs(0, "lake.bmp", "zoo.bmp", "same.mp4", "other.mp4")
+    words = f"model={tiny_model}", "report.num_samples=0", "write_files=false", "fast_path=false"
+    assert main(["segment", "in", "old", *words]) == 0
+    write_inputs(1, "zoo.bmp", "other.mp4")
+    assert main(["segment", "in", "new", *words]) == 0
+    summary = evaluate("new", "old")
+    assert (summary["images"], summary["of_another_input"], summary["agreement"]) == (1 + 3, 1 + 3, 1)
+    assert {*pq.read_table("scores/scores.parquet")["source"].to_pylist()} == {"lake.bmp", "same.mp4"}
+
+
+def test_objects_and_classes_are_compared_where_the_masks_are_the_same(evaluate: Evaluate) -> None:
+    def found(name: str, *objects: tuple[np.ndarray, str]) -> MaskRow:
+        row = row_of(name, dict(enumerate((mask for mask, _ in objects), 1)))
+        classes = [class_name for _, class_name in objects]
+        return replace(row, object_classes=classes, object_class_ids=[0] * len(objects))
+
+    cat, dog = (drawn(NEAR), "cat"), (drawn(FAR), "dog")
+    new = [found("same.png", dog, cat), found("none.png"), found("class.png", cat, (drawn(FAR), "cat"))]
+    old = [found("same.png", cat, dog), found("none.png"), found("class.png", cat, dog)]
+    Masks(Path("new"), [*new, found("split.png", cat, dog)], classes=["cat", "dog"])
+    Masks(Path("old"), [*old, found("split.png", (drawn(NEAR, FAR), "cat"))], classes=["cat", "dog"])
+    summary = evaluate("new/masks", "old/masks")
+    assert (summary["agreement"], summary["other_objects"], summary["other_classes"]) == (1, 1, 1)
+    rows = pq.read_table("scores/scores.parquet").to_pylist()
+    by_name = {
+        row["source"]: (row["object_agreement"], row["new_objects"], row["old_objects"]) for row in rows
+    }
+    assert by_name == {
+        "same.png": (1, 2, 2),
+        "none.png": (1, 0, 0),
+        "class.png": (0.5, 2, 2),
+        "split.png": (200 / 320 / 2, 2, 1),
+    }
+    page = Path("scores/report.html").read_text()
+    assert page.index("split.png") < page.index("class.png")
+    assert "are the same" not in page
 
 
 def test_what_cannot_be_compared_is_refused_and_keeps_the_earlier_scores(

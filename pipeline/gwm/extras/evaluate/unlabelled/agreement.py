@@ -1,6 +1,7 @@
 """Runs `gwm evaluate NEW_MASKS OLD_MASKS`, which shows where two outputs of `gwm segment` differ.
 
-Their agreement on an image is the IoU of the two masks. It does not tell which of them is right.
+Their agreement on an image is the IoU of the two masks. It does not tell which of them is right. If both
+have separate objects, these have an agreement too.
 """
 
 import heapq
@@ -10,8 +11,10 @@ from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import Any, NamedTuple, cast
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
+from pycocotools import mask as coco
 
 from gwm.common.console import counted
 from gwm.common.errors import GwmError, UnitError
@@ -24,8 +27,9 @@ from gwm.extras.evaluate.unlabelled.paired_masks import MaskPair, paired_masks
 from gwm.formats import ownership
 from gwm.formats.dataset import Dataset, kind_of
 from gwm.formats.masks import MaskRow, readable_mask
+from gwm.formats.objects import ObjectList
 from gwm.formats.originals import Inputs
-from gwm.formats.rle import overlap_areas
+from gwm.formats.rle import check_runs, overlap_areas, run_lengths_of_each
 from gwm.io import storage
 from gwm.report.draw import draw_samples
 from gwm.report.page import NAME, Block, Report, Sample, write_report
@@ -38,11 +42,16 @@ SCHEMA = pa.schema(
         "agreement": pa.float64(),
         "new_area_fraction": pa.float64(),
         "old_area_fraction": pa.float64(),
+        "object_agreement": pa.float64(),
+        "new_objects": pa.int32(),
+        "old_objects": pa.int32(),
     }
 )
 ROWS_AT_ONCE = 4096
 """So many images are compared, and then written as a row group."""
 LOW_AGREEMENT = 0.5
+SAME_OBJECT_IOU = 0.5
+"""Two objects above this IoU are the same. An image's objects are disjoint, so each has one such partner at most."""
 STRETCH_FRAMES = 100
 """The report shows one frame at most of so many consecutive ones, which would look alike."""
 COUNTS = {
@@ -51,11 +60,34 @@ COUNTS = {
     "both_empty": "of these, empty in both",
     "only_new_empty": "of these, empty only in the new output",
     "only_old_empty": "of these, empty only in the old output",
+    "other_objects": "of these, with an object that only one output has",
+    "other_classes": "of these, with an object of two different classes",
     "only_in_new": "with a mask only in the new output",
     "only_in_old": "with a mask only in the old output",
     "of_another_size": "with masks of two sizes, and so not compared",
+    "of_another_input": "made from two different files of one name, and so not compared",
 }
 """The counts of the summary, and what the report calls them."""
+
+
+class _ComparedObjects(NamedTuple):
+    """How the separate objects of an image agree."""
+
+    object_agreement: float
+    """The IoUs of the objects that both outputs have with one class, as a mean over all distinct objects."""
+    new_objects: int
+    old_objects: int
+    num_unpaired: int
+    num_reclassified: int
+
+    def in_words(self) -> str:
+        """Returns what a caption says of them; empty if both outputs have the same objects and classes."""
+        if not (self.num_unpaired or self.num_reclassified):
+            return ""
+        return (
+            f"{counted(self.old_objects, 'old object')} and {self.new_objects:,} new: {self.num_unpaired:,} in only "
+            f"one output, {self.num_reclassified:,} of another class."
+        )
 
 
 class _Compared(NamedTuple):
@@ -68,10 +100,17 @@ class _Compared(NamedTuple):
     old_area_fraction: float
     differing_fraction: float
     """The share of the image that only one of the masks covers."""
+    objects: _ComparedObjects | None
+    """None unless both outputs have separate objects."""
+
+    @property
+    def lowest_agreement(self) -> float:
+        """The agreement of the masks, or that of the objects if it is lower."""
+        return min(self.agreement, self.objects.object_agreement if self.objects else 1.0)
 
     def rank(self) -> tuple[float, float]:
         """Sorts the lowest agreement first, and among equal ones the largest difference."""
-        return self.agreement, -self.differing_fraction
+        return self.lowest_agreement, -self.differing_fraction
 
 
 @dataclass(slots=True)
@@ -81,14 +120,17 @@ class _Totals:
     num_samples: int
     counts: Counter[str] = field(default_factory=Counter)
     agreement_sum: float = 0.0
+    object_agreement_sum: float = 0.0
     most_different: list[_Compared] = field(default_factory=list)
     """The `num_samples` images with the lowest agreement. A stretch of video has one of them at most."""
 
     def compare(self, pairs: Iterable[MaskPair]) -> Iterator[_Compared]:
         """Counts each pair, and yields those that can be compared."""
-        for new, old in pairs:
+        for new, old, is_of_other_input in pairs:
             if new is None or old is None:
                 self.counts["only_in_old" if new is None else "only_in_new"] += 1
+            elif is_of_other_input:
+                self.counts["of_another_input"] += 1
             elif new.size_px != old.size_px:
                 self.counts["of_another_size"] += 1
             else:
@@ -104,10 +146,22 @@ class _Totals:
         self.counts["both_empty"] += is_new_empty and is_old_empty
         self.counts["only_new_empty"] += is_new_empty and not is_old_empty
         self.counts["only_old_empty"] += is_old_empty and not is_new_empty
+        if objects := compared.objects:
+            self.object_agreement_sum += objects.object_agreement
+            self.counts["with_objects"] += 1
+            self.counts["other_objects"] += objects.num_unpaired > 0
+            self.counts["other_classes"] += objects.num_reclassified > 0
+
+    def means(self) -> dict[str, float]:
+        """Returns the mean agreement of the masks, and that of the objects if any were compared."""
+        means = {"agreement": round(self.agreement_sum / self.counts["images"], 4)}
+        if self.counts["with_objects"]:
+            means["object_agreement"] = round(self.object_agreement_sum / self.counts["with_objects"], 4)
+        return means
 
     def keep_most_different(self, more: Sequence[_Compared]) -> None:
         """Updates `most_different` with some more images."""
-        differing = [each for each in (*self.most_different, *more) if each.agreement < 1]
+        differing = [each for each in (*self.most_different, *more) if each.lowest_agreement < 1]
         lowest_last = sorted(differing, key=_Compared.rank, reverse=True)
         by_stretch = {
             (each.new.source, (each.new.frame_index or 0) // STRETCH_FRAMES): each for each in lowest_last
@@ -130,10 +184,9 @@ def compare_masks(config: EvaluateConfig) -> dict[str, Any]:
         with run.start(job, workload, unit="masks", total=num_rows) as running:
             pairs = paired_masks(new, old, config.decode, running.progress.advance)
             _write_table(job.config, totals.compare(pairs), totals)
-            agreement = round(totals.agreement_sum / totals.counts["images"], 4)
-            run.logger.log_metrics({"agreement": agreement})
+            run.logger.log_metrics(totals.means())
             counts = {name: totals.counts[name] for name in COUNTS}
-            summary = running.write_summary({"done": 1}, agreement=agreement, **counts)
+            summary = running.write_summary({"done": 1}, **totals.means(), **counts)
         _write_report(job.config, with_inputs_nearby(new), totals.most_different, summary)
         run.logger.log_result(summary)
     return summary
@@ -154,7 +207,35 @@ def _compare(new: MaskRow, old: MaskRow) -> _Compared:
             new_area_fraction=new_area / num_pixels,
             old_area_fraction=old_area / num_pixels,
             differing_fraction=(union - shared) / num_pixels,
+            objects=_compare_objects(new.objects, old.objects)
+            if new.separates_objects and old.separates_objects
+            else None,
         )
+
+
+def _compare_objects(new: ObjectList, old: ObjectList) -> _ComparedObjects:
+    """Pairs objects by their masks, whatever their IDs. Classes are compared by name, if both outputs have them."""
+    ious = np.zeros((len(new), len(old)))
+    if ious.size:
+        for runs in run_lengths_of_each([each.rle for each in (*new, *old)]):
+            check_runs(runs, *new.records[0].size_px)  # pycocotools trusts them
+        rles = ([{"size": each.size_px, "counts": each.rle} for each in own] for own in (new, old))
+        ious = coco.iou(*rles, [False] * len(old))
+    pairs = np.argwhere(ious > SAME_OBJECT_IOU).tolist()
+    new_classes, old_classes = new.shown_classes(), old.shown_classes()
+    alike = [
+        ious[one, other]
+        for one, other in pairs
+        if not (new_classes and old_classes) or new_classes[one] == old_classes[other]
+    ]
+    num_distinct = len(new) + len(old) - len(pairs)
+    return _ComparedObjects(
+        object_agreement=float(sum(alike)) / num_distinct if num_distinct else 1.0,
+        new_objects=len(new),
+        old_objects=len(old),
+        num_unpaired=num_distinct - len(pairs),
+        num_reclassified=len(pairs) - len(alike),
+    )
 
 
 def _write_table(config: EvaluateConfig, compared: Iterator[_Compared], totals: _Totals) -> None:
@@ -166,14 +247,15 @@ def _write_table(config: EvaluateConfig, compared: Iterator[_Compared], totals: 
         while some := [*islice(compared, ROWS_AT_ONCE)]:
             rows = [
                 {"source": each.new.source, "frame_index": each.new.frame_index, **each._asdict()}
+                | (each.objects._asdict() if each.objects else {})
                 for each in some
             ]
             writer.write_table(pa.Table.from_pylist(rows, SCHEMA))
             totals.keep_most_different(some)
         if not totals.counts["images"]:
             raise GwmError(
-                f"{config.masks} and {config.data} have no masks of an image with the same name and size: compare "
-                "two outputs of the same images."
+                f"{config.masks} and {config.data} have no masks of an image with the same name, content and size: "
+                "compare two outputs of the same images."
             )
 
 
@@ -186,7 +268,8 @@ def _samples(config: EvaluateConfig, masks: Dataset, images: Sequence[_Compared]
         Sample(
             name=each.new.source,
             frame_index=each.new.frame_index,
-            score=each.agreement,
+            score=each.lowest_agreement,
+            note=each.objects.in_words() if each.objects else "",
             size=each.new.size_px,
             masks={"old mask": each.old.mask_rle, "new mask": each.new.mask_rle},
         )
@@ -217,10 +300,16 @@ def _write_report(
         header=("", "number"),
         rows=[(title, f"{summary[name]:,}") for name, title in COUNTS.items() if summary[name]],
     )
-    order = f"The lowest agreement comes first. Of a video, one frame in {STRETCH_FRAMES} is shown at most."
+    has_objects = "object_agreement" in summary
+    order = (
+        f"The lowest agreement{', of masks or of objects,' * has_objects} comes first. Of a video, one frame in "
+        f"{STRETCH_FRAMES} is shown at most."
+    )
     differences = Block(
         title="Images that differ most",
-        text=order if most_different else "All masks are the same.",
+        text=order
+        if most_different
+        else f"All masks{' and objects' * has_objects} that were compared are the same.",
         samples=_samples(config, new, most_different),
     )
     report = Report(
