@@ -26,8 +26,9 @@ from gwm.formats.manifest import (
 from gwm.formats.shard_index import ShardTable
 from gwm.inputs.checksums import UNKNOWN, UNLISTED, checksum, is_sampled, stamp, stamp_of
 from gwm.inputs.clip_lists import times_in
-from gwm.inputs.kinds import MISSING, Source
+from gwm.inputs.kinds import MISSING, Source, is_web
 from gwm.inputs.still_images import StillImages
+from gwm.inputs.web import size_in
 from gwm.io import storage
 from gwm.io.listing import in_order
 
@@ -184,7 +185,11 @@ class Manifest:
                 continue
             was_missing = stamped == stamp(MISSING) ^ source.row_hash
             may_be_readable = self._keeps_in_doubt is not None and source.version not in ("", MISSING)
-            if expected == UNKNOWN and (was_missing or may_be_readable):  # it could not be read then
+            if expected == UNKNOWN and is_web(source.url):  # only its size can tell
+                has_changed = not _fits(size, size_in(source.version))
+            else:  # it could not be read then
+                has_changed = expected == UNKNOWN and (was_missing or may_be_readable)
+            if has_changed:
                 self.mark_changed(source.name)
             elif expected != UNKNOWN and source.version and stamped != stamp(source.version):
                 doubtful[source] = stamped

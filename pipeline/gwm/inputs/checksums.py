@@ -11,9 +11,11 @@ import zlib
 from contextlib import suppress
 
 from gwm.common.errors import UnitError
+from gwm.config import DecodeLimits
 from gwm.inputs.files import SMALL_BYTES, present
 from gwm.inputs.frame_names import frames_among
 from gwm.inputs.kinds import Source, is_web, member_at
+from gwm.inputs.web import fetch_all
 from gwm.io import storage
 from gwm.io.listing import in_order
 
@@ -46,9 +48,16 @@ def checksum_of_bytes(content: bytes) -> int:
 
 
 def checksum(source: Source) -> int:
-    """Returns an input's storage-independent checksum; UNKNOWN for web URLs, archive members and unreadable files."""
-    if is_web(source.url) or member_at(source.url):
+    """Returns an input's storage-independent checksum; UNKNOWN for archive members and unreadable files.
+
+    On the web, only an image is fetched for it, and only if a rerun has found its version.
+    """
+    if member_at(source.url):
         return UNKNOWN
+    if is_web(source.url):
+        urls = [source.url] if source.kind == "image" and source.version else []
+        fetched = fetch_all(urls, timeout_s=DecodeLimits().url_timeout_s, max_bytes=SMALL_BYTES - 1)
+        return next((checksum_of_bytes(each) for each in fetched if isinstance(each, bytes)), UNKNOWN)
     with suppress(UnitError), present(source.url):
         if source.kind != "frames":
             size_bytes = storage.size_bytes(source.url) if source.size_bytes is None else source.size_bytes

@@ -151,6 +151,22 @@ def fetch_all(
     return [results[url] for url in urls]
 
 
+def fetch_versions(urls: Sequence[str], *, timeout_s: float) -> dict[str, str]:
+    """Asks for the headers of distinct URLs, and returns a version of each file whose server answers."""
+    heads, versions = _Heads(urls, timeout_s=timeout_s, max_bytes=None), {}
+    for url in urls:
+        if isinstance(version := heads.result(url), bytes):
+            versions[url] = version.decode()
+        heads.release(url)
+    return versions
+
+
+def size_in(version: str) -> int | None:
+    """Returns the size that a version of `fetch_versions` begins with; None if the server has stated none."""
+    size = version.partition(" ")[0]
+    return int(size) if size.isdecimal() else None
+
+
 @dataclass(slots=True)
 class _Download:
     url: str
@@ -319,6 +335,21 @@ class Downloads:
                     content.write(piece)
                     limit.reschedule((limit.when() or 0.0) + len(piece) / SLOWEST_BYTES_PER_S)
                 return content.getvalue()
+
+
+class _Heads(Downloads):
+    """Fetches the size, ETag and time of modification of each URL in place of its content."""
+
+    async def _content(self, session: Any, download: _Download, limit: asyncio.Timeout) -> bytes:  # noqa: ARG002
+        from gwm.io.web_client import whole_url
+
+        url, plain = whole_url(split_mark(download.url)[1]), {"Accept-Encoding": "identity"}
+        async with session.head(url, headers=plain, allow_redirects=True) as response:
+            # Some servers answer HEAD with a length of 0, or with a page in place of a file that is gone.
+            is_file = response.content_type != "text/html" and "Content-Encoding" not in response.headers
+            marks = (response.headers.get(name) for name in ("ETag", "Last-Modified"))
+            parts = response.content_length or None, *marks
+            return " ".join(map(ascii, parts)).encode() if is_file and any(parts) else b""
 
 
 @asynccontextmanager

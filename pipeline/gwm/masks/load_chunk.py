@@ -256,8 +256,7 @@ def load_stills(
     )
     if checksums is not None:
         for url, result in zip(files.urls, results, strict=True):
-            if not is_web(url):
-                checksums[url] = _checksum_of(url, result)
+            checksums[url] = _checksum_of(url, result)
     stills = [result for result in results if not isinstance(result, UnitError)]
     return LoadedImages(
         sizes_px=[UNKNOWN_SIZE if isinstance(result, UnitError) else result.size_px for result in results],

@@ -120,6 +120,8 @@ class Reconciler:
         results = self.finished.video_results(video)
         for entry in results.outdated:
             self._removals.schedule_result(video.name, entry)
+            if not entry.video_units:  # an animation that was read as a still image
+                self._removals.schedule_image_files(video.name)
         for name, chunk in self.finished.stills_replaced_by(video):
             self._removals.schedule_result(name, chunk)
             self._removals.schedule_image_files(name)
@@ -210,7 +212,7 @@ class Reconciler:
             )
         if self._has_unchecked:
             say_once(
-                "gwm: listed files that no listing shows, as on the web, are not checked for changes; to have one "
-                "processed again, run once without its row and with prune=true.",
+                "gwm: some remote files of the list are not checked for changes, as they are too many or their "
+                "version is unknown; to have one processed again, run once without its row and with prune=true.",
                 logging.INFO,
             )

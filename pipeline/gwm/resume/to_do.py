@@ -19,9 +19,10 @@ from gwm.formats.manifest import input_key
 from gwm.formats.record import DatasetRecord
 from gwm.formats.repeats import surplus_shards
 from gwm.formats.side_files import SideFiles
+from gwm.inputs.checksums import UNKNOWN
 from gwm.inputs.columns import TEXT, columns_of_partitions, types_of
 from gwm.inputs.files import with_size
-from gwm.inputs.kinds import Kind, Source
+from gwm.inputs.kinds import Kind, Source, is_web
 from gwm.inputs.listed_versions import with_listed_versions
 from gwm.inputs.lists import listed_name
 from gwm.inputs.search import Search, input_root, searched_by
@@ -120,12 +121,21 @@ class JobInputs:
         """
         yield from self._cache
         if self._listing is None:
-            self._listing, self._num_listed = with_listed_versions(self._found_in_part()), 0
+            self._listing = with_listed_versions(self._found_in_part(), self.config.decode, self._can_compare)
+            self._num_listed = 0
         for found in self._listing:
             self._kinds_seen.add("image" if isinstance(found, StillImages) else found.kind)
             self._update_cache(found)
             yield found
         self.kinds = self._kinds_seen
+
+    def _can_compare(self, source: Source) -> bool:
+        """Whether an earlier run has recorded what would show a change: a checksum, or the size of a web video."""
+        if self.output is None:
+            return False
+        if is_web(source.url) and source.kind != "image":
+            return self.manifest().knows(source.name)
+        return self.manifest().checksum_of(source.name) != UNKNOWN
 
     def _update_cache(self, found: Found) -> None:
         """Adds inputs to the cache, or gives the cache up if the job has too many."""

@@ -6,10 +6,11 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 import cv2
 import pytest
+from fsspec.implementations.memory import MemoryFileSystem
 
 from gwm.cli.dry_run import describe
 from gwm.commands.prepare import prepare
@@ -17,6 +18,8 @@ from gwm.commands.segment import segment
 from gwm.common.console import say_once
 from gwm.common.errors import GwmError
 from gwm.config import SegmentConfig
+from gwm.extras.demo.scenes import write_video
+from gwm.inputs import listed_versions
 from gwm.io import storage
 from gwm.resume.verify import verify
 from tests.helpers.input_files import Said, encoded, pack, put, rows
@@ -241,7 +244,61 @@ def test_the_row_of_a_web_image_is_corrected_without_fetching_it(
     assert [(row["key"], row["input_quality"], row["error"]) for row in rows(config.output)] == [
         ("2", "bad", None)
     ]
-    assert "as on the web, are not checked for changes" in capsys.readouterr().err
+    assert "are not checked for changes" in capsys.readouterr().err
+
+
+def test_changed_files_on_the_web_are_processed_again(
+    segment_stages: StagesOfSegment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def video(num_frames: int) -> bytes:
+        write_video(str(tmp_path / "scratch.mp4"), moving_texture(num_frames, 32, 48))
+        return (tmp_path / "scratch.mp4").read_bytes()
+
+    def fetched() -> int:
+        server.asked.clear()
+        assert segment(config)["images"] == 0
+        return len(server.asked)
+
+    config = segment_stages.config(images=str(tmp_path / "list.txt"))
+    config = replace(config, decode=replace(config.decode, trust_lists=True))
+    with web_server(picture(0)) as server:
+        server.files = {"/c.mp4": video(3), "/d.mp4": video(3)}
+        put(
+            tmp_path,
+            {"list.txt": "".join(f"{server.url}/{name}\n" for name in ("a.bmp", "b.bmp", "c.mp4", "d.mp4"))},
+        )
+        assert segment(config)["images"] == 2 + 3 + 3
+        assert segment(config)["images"] == 0
+        server.files |= {"/b.bmp": picture(1), "/d.mp4": video(5)}
+        server.answers = {path: [(200, {"ETag": "new"})] for path in ("/a.bmp", "/b.bmp", "/c.mp4")}
+        assert segment(config)["images"] == 1 + 5
+        assert len(rows(config.output)) == 2 + 3 + 5
+        assert fetched() == 4, "only headers"
+        monkeypatch.setattr(listed_versions, "MAX_ON_WEB", 1)
+        assert fetched() == 1
+
+
+@pytest.mark.parametrize("scheme", ["gs", "az"])
+def test_changed_files_in_other_buckets_are_processed_again(
+    segment_stages: StagesOfSegment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, scheme: str
+) -> None:
+    class Bucket(MemoryFileSystem):  # type: ignore[misc]
+        store: ClassVar[dict[str, Any]] = {}
+
+        @classmethod
+        def _strip_protocol(cls, path: str) -> str:
+            return f"/{path.rpartition('://')[2].strip('/')}"
+
+    bucket, usual = Bucket(), storage._filesystem
+    monkeypatch.setattr(
+        storage, "_filesystem", lambda name, mark: bucket if name == scheme else usual(name, mark)
+    )
+    bucket.pipe({"b/a.bmp": picture(0), "b/b.bmp": picture(1)})
+    put(tmp_path, {"list.txt": f"{scheme}://b/a.bmp\n{scheme}://b/b.bmp\n"})
+    config = segment_stages.config(images=str(tmp_path / "list.txt"))
+    assert [segment(config)["images"] for _ in range(2)] == [2, 0]
+    bucket.pipe({"b/a.bmp": picture(0), "b/b.bmp": picture(2)})
+    assert [segment(config)["images"] for _ in range(2)] == [1, 0]
 
 
 def test_a_listed_file_that_goes_or_comes_is_noticed(segment_stages: StagesOfSegment, tmp_path: Path) -> None:
