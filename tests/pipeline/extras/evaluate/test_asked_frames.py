@@ -79,7 +79,8 @@ def test_masks_boxes_and_tracks_are_scored_on_the_frames_that_were_asked_for(ima
 
 def test_failed_frames_lost_shards_and_videos_without_masks_remain_misses():
     Path(FOLDER, "pond/00004.png").write_bytes(b"broken")
-    assert segment("decode.fps=12", "chunk_images=2", "frames=true", images=FOLDER) == PARTIAL
+    options = "decode.frame_rate=24", "decode.fps=12", "chunk_images=2", "frames=true"
+    assert segment(*options, images=FOLDER) == PARTIAL
     for shard in Path("masks/shards").iterdir():
         if 8 in pq.read_table(shard)["frame_index"].to_pylist():
             shard.unlink()
