@@ -24,7 +24,6 @@ from gwm.extras.export.folders import (
     write_davis,
     write_images,
     write_png,
-    write_webdataset,
     write_youtube_vos,
 )
 from gwm.extras.export.labels import write_cvat, write_label_studio, write_yolo
@@ -34,6 +33,7 @@ from gwm.extras.export.parquet import write_parquet
 from gwm.extras.export.prompts import write_prompts
 from gwm.extras.export.shards import CheckedExport, first_failure, mask_dataset
 from gwm.extras.export.single_file import check_single_file, open_single_file
+from gwm.extras.export.tars import write_webdataset
 from gwm.extras.recordings.export.mot import write_cvat_mot, write_mot
 from gwm.extras.recordings.export.times import TABLES, write_table
 from gwm.formats.confidences import written_min_confidence

@@ -1,4 +1,4 @@
-"""Writes masks as PNGs, also in the folders of DAVIS 2016 and YouTube-VOS, and as tar files of WebDataset.
+"""Writes masks as PNGs, also in the folders of DAVIS 2016 and YouTube-VOS.
 
 | format      | images                             | masks                                         |
 |-------------|------------------------------------|-----------------------------------------------|
@@ -6,16 +6,13 @@
 | images      | PHOTO.jpg, VIDEO/00000.jpg         | none                                          |
 | davis       | JPEGImages/480p/SEQUENCE/FRAME.jpg | Annotations/480p/SEQUENCE/FRAME.png: 0, 255   |
 | youtube_vos | JPEGImages/SEQUENCE/FRAME.jpg      | Annotations/SEQUENCE/FRAME.png: palette, 0, 1 |
-| webdataset  | UNIT.tar: KEY.jpg                  | KEY.mask.png: 0, 255; KEY.json describes it   |
 
 Each public `write_` function returns the counts for the export's summary.
 """
 
 import json
-import tarfile
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
-from functools import partial
 from io import BytesIO
 from typing import Any
 
@@ -31,29 +28,21 @@ from gwm.extras.export.shards import (
     FileNames,
     each_image,
     each_shard,
-    each_shard_with_images,
     export_classes,
     folder_of,
     mask_dataset,
     mask_of,
-    original_inputs,
-    read_jpegs,
     rows_to_export,
     safe_stem,
 )
 from gwm.extras.export.written import ExportFolder
-from gwm.formats.manifest import unit_of
 from gwm.formats.masks import MaskRow, readable_mask
 from gwm.formats.names import safe_key, sequence_name
 from gwm.formats.objects import OBJECT_COLUMNS
-from gwm.formats.originals import Inputs
 from gwm.formats.plain_names import plain_names
 from gwm.inputs.sandbox import sandboxed
 from gwm.media.pictures import encode_mask_png, voc_palette
 from gwm_model.detector.objects import Category
-
-DESCRIPTION = ("source", "frame_index", "height_px", "width_px", "area_fraction", "quality")
-"""The fields of a mask row that go into the KEY.json of a WebDataset sample."""
 
 FramesByLabel = dict[tuple[str, int], list[str]]
 """For a sequence's name and a label, the names of the frames in which that label appears."""
@@ -115,14 +104,6 @@ def write_youtube_vos(config: ExportConfig) -> Counter[str]:
     return folder.finish(counts)
 
 
-def write_webdataset(config: ExportConfig) -> Counter[str]:
-    """Writes a WebDataset tar file for each shard of masks, with the images, their masks and their descriptions."""
-    inputs = original_inputs(config)
-    folder = ExportFolder(config.output)
-    write_shard = partial(_write_tar, config, inputs, folder)
-    return folder.finish(each_shard_with_images(config, inputs, write_shard))
-
-
 def _write_sequences(
     config: ExportConfig,
     folder: ExportFolder,
@@ -177,34 +158,6 @@ def _class_label_map(row: MaskRow, classes: Sequence[Category]) -> UInt8[np.ndar
         labels_in_box = labels[top : top + height, left : left + width]
         labels_in_box[mask] = label_by_class[class_name]
     return labels
-
-
-def _write_tar(config: ExportConfig, inputs: Inputs, folder: ExportFolder, shard: str) -> Counter[str]:
-    """Writes one shard's samples into a tar file that is named after it, unless it has none; returns its counts."""
-    unit = unit_of(shard)
-    rows, counts = rows_to_export(shard, config)
-    if not rows:
-        return counts
-    with (
-        folder.open(f"{unit}.tar") as file,
-        tarfile.open(fileobj=file, mode="w") as archive,
-    ):
-        for position, (row, jpeg) in enumerate(zip(rows, read_jpegs(inputs, rows), strict=True)):
-            mask_png = encode_mask_png(mask_of(row, config.decode))
-            sample = {"jpg": jpeg, "mask.png": mask_png, "json": _sample_description(row, config)}
-            for suffix, content in sample.items():
-                member = tarfile.TarInfo(f"{unit}-{position:05d}.{suffix}")
-                member.size = len(content)
-                archive.addfile(member, BytesIO(content))
-    return counts
-
-
-def _sample_description(row: MaskRow, config: ExportConfig) -> bytes:
-    """Returns the JSON of a WebDataset sample. It has the input's `key` too, if that differs from its `source`."""
-    description = {name: getattr(row, name) for name in DESCRIPTION} | metadata_of_masks(config)
-    if row.key not in (None, row.source):
-        description["key"] = row.key
-    return json.dumps(description).encode()
 
 
 def encode_indexed_png(numbers: UInt8[np.ndarray, "H W"]) -> bytes:

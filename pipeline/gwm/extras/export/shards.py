@@ -6,7 +6,7 @@ may be damaged are decoded in the sandbox, which is a child process with limits 
 """
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, fields, replace
@@ -132,7 +132,7 @@ def each_shard(dataset: Dataset, write: Callable[[str], Counter[str]]) -> Counte
 
 def map_shards(
     shards: Sequence[str], process: Callable[[str], tuple[T, Counter[str]]], totals: Counter[str]
-) -> Iterator[T]:
+) -> Generator[T]:
     """Yields the result of `process` for each shard's URL, in order, while threads process the next few shards.
 
     `process` returns a result and counts. The counts are added to `totals`, and shown with the progress.

@@ -95,8 +95,8 @@ def test_exports_name_their_model_and_their_thresholds(tmp_path: Path) -> None:
     for name in ("parquet", "counts"):
         metadata = pq.read_schema(written(name, "out.parquet")).metadata
         found.append({key.decode(): value.decode() for key, value in metadata.items()})
-    with tarfile.open(written("webdataset") / "u0.tar") as archive:
-        found.append(json.load(archive.extractfile("u0-00000.json")))
+    with tarfile.open(written("webdataset") / "part-00000.tar") as archive:
+        found.append(json.load(archive.extractfile("clip/00000.json")))
     assert all(MODEL.items() <= fields.items() for fields in found)
     assert {(fields["gwm_min_quality"], "gwm_min_confidence" in fields) for fields in found} == {
         ("0.25", False)

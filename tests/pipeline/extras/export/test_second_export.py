@@ -27,6 +27,11 @@ EACH_FOLDER = [
 Export = Callable[..., dict[str, Any]]
 
 
+@pytest.fixture(autouse=True)
+def _several_tars(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gwm.extras.export.tars.TAR_SAMPLES", 2)
+
+
 def files_in(folder: Path) -> dict[str, bytes | None]:
     """All files and folders, also the hidden ones."""
     return {

@@ -184,6 +184,35 @@ def test_command_exports_and_python_keep_the_same(tiny_model: str, without_ray: 
     assert {"info", "licenses"} <= json.loads((tmp_path / "coco.json").read_text()).keys()
 
 
+HIDDEN_VIDEO = b"\0\0\0\x18ftypmp42\xff\xd9\xa9xyz+47.3769+008.5417/"
+
+
+@pytest.mark.parametrize(
+    ("kind", "options"),
+    [
+        ("JPEG", {}),
+        ("JPEG", {"progressive": True, "restart_marker_rows": 1, "comment": b"\xff\xd9"}),
+        ("JPEG", {"xmp": b'<rdf:Description GCamera:MotionPhoto="1"/>'}),
+        ("MPO", {"save_all": True, "append_images": [PIL.Image.new("RGB", (8, 8))]}),
+        ("PNG", {}),
+        ("WEBP", {}),
+    ],
+)
+def test_nothing_behind_a_photographs_end_is_exported(
+    kind: str, options: dict[str, Any], tmp_path: Path
+) -> None:
+    picture = PIL.Image.fromarray(np.random.default_rng(0).integers(0, 256, (40, 56, 3), np.uint8))
+    picture.save(plain := tmp_path / "plain", kind, exif=notes(), **options)
+    (photo := tmp_path / "photo").write_bytes(plain.read_bytes() + HIDDEN_VIDEO)
+    jpeg, _ = read_jpeg(str(photo))
+    assert jpeg == read_jpeg(str(plain))[0]
+    exported = PIL.Image.open(io.BytesIO(jpeg))
+    assert (exported.format, jpeg.count(b"\xff\xd8\xff"), b"MotionPhoto" in jpeg) == ("JPEG", 1, False)
+    assert IFD.GPSInfo not in exported.getexif()
+    if kind in ("JPEG", "MPO"):
+        assert np.array_equal(exported, PIL.Image.open(plain))
+
+
 def write_video(
     path: Path, rate: Fraction, frames: np.ndarray, codec: str, pixels: str, sound: str | None
 ) -> None:
