@@ -196,6 +196,23 @@ class Manifest:
             elif self._is_described(source):
                 self._settle(source, UNKNOWN)
         self._compare_checksums(doubtful)
+        if self._keeps_in_doubt is not None:
+            is_unread = (first >= 0) & (own["checksum"] == UNKNOWN) & ~self._is_changed[first]
+            self._redo_if_readable(
+                [source for source in compress(sources, is_unread) if not is_web(source.url)]
+            )
+
+    def _redo_if_readable(self, unread: Sequence[Source]) -> None:
+        """Marks the failed inputs that can be read by now as changed. A restored file keeps its size and its stamp."""
+        failed = [
+            source
+            for source in unread
+            if source.version != MISSING
+            and any(held.entry.num_errors or not held.entry.is_done for held in self.find(source.name, None))
+        ]
+        for source, found in zip(failed, in_order(checksum, failed), strict=True):
+            if found != UNKNOWN:
+                self.mark_changed(source.name)
 
     def _compare_checksums(self, doubtful: Mapping[Source, int]) -> None:
         """Settles inputs, given with their recorded stamps, by their checksums. These leave large ones in doubt."""

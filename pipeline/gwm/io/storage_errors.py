@@ -23,13 +23,15 @@ _BY_ERRNO = {
     errno.EIO: "Cannot use {url}: its disk has an error.",
 }
 
+ARCHIVED = "InvalidObjectState"
+"""The code with which S3 refuses to send an object that lies in Glacier."""
 _BUSY = "The storage server of {url} is overloaded or out of order: try again later."
 
 _BY_CODE = {
     **dict.fromkeys(("SlowDown", "ServiceUnavailable", "InternalError", "500", "502", "503", "504"), _BUSY),
     "NoSuchBucket": "There is no bucket for {url}.",
     "NoSuchKey": "There is no {url}.",
-    "InvalidObjectState": "Access denied to {url}: it is archived, and must be restored first.",
+    ARCHIVED: "Access denied to {url}: it is archived, and must be restored first.",
     "400": "The storage server refuses a request for {url} without saying why: most often, the session token has "
     "expired. Sign in again.",
     "404": "There is no {url}.",
@@ -75,7 +77,7 @@ _BY_STATUS = {
 }
 """Error messages by HTTP status, for servers that give no error code, such as Google's."""
 
-_OWN_CODES = frozenset({"", "403", "AccessDenied", "AllAccessDisabled", "Forbidden", "InvalidObjectState"})
+_OWN_CODES = frozenset({"", "403", "AccessDenied", "AllAccessDisabled", "Forbidden", ARCHIVED})
 """The S3 codes of a PermissionError that may concern only one file. Other codes mean that the credentials are wrong."""
 _OWN_ERRNO = frozenset({errno.ELOOP, errno.EIO, errno.ENAMETOOLONG, errno.ENOTDIR, errno.EISDIR})
 
@@ -123,10 +125,10 @@ def is_about_one_file(error: BaseException | None) -> bool:
 
 
 def is_away(error: BaseException | None) -> bool:
-    """Whether an error says that a file is not there, or that its disk does not answer. Both may pass."""
+    """Whether an error says that a file is not there or archived, or that its disk does not answer. All may pass."""
     if isinstance(error, FileNotFoundError | NotADirectoryError):
         return True
-    return isinstance(error, OSError) and error.errno == errno.EIO
+    return isinstance(error, OSError) and (error.errno == errno.EIO or server_code(error) == ARCHIVED)
 
 
 def was_replaced(error: BaseException | None) -> bool:

@@ -110,13 +110,33 @@ def model_folder(model: str, tracking: TrackingConfig, output: str) -> str:
     from gwm.tracking.mlflow_models import download_segmenter
 
     found, server = _find(model, tracking)
-    copy = storage.join(storage.absolute(output), COPIES, found.name)
-    if not has_model(copy):
-        with tempfile.TemporaryDirectory(prefix="gwm-") as temporary:
+    folder = copy = storage.join(storage.absolute(output), COPIES, found.name)
+    with tempfile.TemporaryDirectory(prefix="gwm-") as temporary:
+        if not has_model(copy):
             with _explained(model, server):
-                folder = download_segmenter(found, server, Path(temporary))
-            copy_segmenter(str(folder), copy)
-    return copy
+                folder = str(download_segmenter(found, server, Path(temporary)))
+        if model != f"{PREFIX}{found.name}":
+            _check_alias(model, found.name, folder, output)
+        return copy if folder == copy else copy_segmenter(folder, copy)
+
+
+def _check_alias(alias: str, target: str, folder: str, output: str) -> None:
+    """Raises GwmError if an output was begun with another version than `target`, whose files are in `folder`."""
+    from gwm.formats.model import Model  # it loads the codecs
+
+    record = read_record(output)
+    begun_sha256 = record and (record.text("initial_model_sha256") or record.text("model_sha256"))
+    name, _, version = target.rpartition("/")
+    versions = storage.join(storage.absolute(output), COPIES, name)
+    files = storage.list_files(versions) if begun_sha256 else ()
+    copies = [url.rpartition("/")[0] for url in files if url.endswith(f"/{CONFIG_FILE}")]
+    for copy in copies:
+        former = storage.relative(copy, versions)
+        if former != version and Model.open(copy).sha256 == begun_sha256 != Model.open(folder).sha256:
+            raise GwmError(
+                f"{alias} has moved to version {version} since {without_secrets(output)} was begun with version "
+                f"{former}: give {PREFIX}{name}/{former} to continue it, or choose another output."
+            )
 
 
 def lasting_name(model: str, tracking: TrackingConfig) -> str:

@@ -14,13 +14,17 @@ import numpy as np
 import pytest
 
 from gwm.cli.main import main
+from gwm.commands.segment import segment
 from gwm.common.errors import GwmError, UnitError
+from gwm.config import TrackingConfig
 from gwm.formats.dataset import Dataset
+from gwm.inputs import checksums
 from gwm.io import retries, storage
 from gwm.media.images import read_image
 from gwm.media.pictures import encode_mask_png
 from tests.helpers.fault_proxy import SHARES, Faults, fault_proxy
 from tests.helpers.few_workers import WORDS
+from tests.helpers.input_files import write_tar
 
 BAD_DAY = Faults(slow_down=0.3, reset=0.04, lost_answer=0.04, cut_short=0.08, stall=0.04, outage_after=40)
 
@@ -141,6 +145,47 @@ def test_inputs_that_may_not_be_read_fail_alone(
     errors = {source: mask.error for (source, _), mask in segment_stages.masks(config).items()}
     assert errors == {"open.png": None, "private.png": f"access denied to {s3.url}/photos/private.png"}
     assert (chunk.status, chunk.num_errors) == ("done", 1)
+
+
+@pytest.mark.usefixtures("without_ray")
+@pytest.mark.parametrize(
+    ("code", "lists_md5"),
+    [("InvalidObjectState", True), ("InvalidObjectState", False), ("AccessDenied", False)],
+)
+def test_files_that_can_be_read_again_are_read_by_the_rerun(
+    code: str,
+    lists_md5: bool,
+    monkeypatch: pytest.MonkeyPatch,
+    s3_server: str,
+    s3: Any,
+    segment_stages: Any,
+    make_video: Callable[..., Path],
+    use_server: Callable[..., None],
+) -> None:
+    """Restoring a file from Glacier changes nothing in its listing."""
+    folder = make_video("cold.mp4", num_frames=2).parent
+    pictures = [encode_mask_png(np.eye(size, dtype=np.bool_)) for size in (8, 9, 10)]
+    write_tar(folder / "cold.tar", {"a.png": pictures[0]})
+    (folder / "cold.png").write_bytes(pictures[1])
+    (folder / "warm.png").write_bytes(pictures[2])
+    inputs, is_cold = put(folder, f"{s3.url}/inputs"), True
+    config = segment_stages.config(images=inputs, max_failed_share=1.0, tracking=TrackingConfig(uri="none"))
+
+    def refuse(method: str, target: str) -> tuple[int, str] | None:
+        return (403, code) if is_cold and method == "GET" and "/cold." in target.partition("?")[0] else None
+
+    def with_masks() -> set[str]:
+        segment(config)
+        return {source for (source, _), row in segment_stages.masks(config).items() if row.mask_rle}
+
+    monkeypatch.setattr(checksums, "_lists_md5", {"/".join(s3.url.split("/")[:3]): lists_md5})
+    with fault_proxy(s3_server, Faults(refuse=refuse)) as proxy:
+        use_server(AWS_ENDPOINT_URL=proxy.endpoint)
+        assert with_masks() == with_masks() == {"warm.png"}
+        is_cold = False
+        assert with_masks() == {"warm.png", "cold.png", "cold.mp4", "cold.tar/a.png"}
+        assert segment(config)["units"]["done"] == 0
+    assert not Dataset(url=config.output).quarantined()
 
 
 def test_a_web_server_that_is_away_fails_its_own_files_alone(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -366,3 +366,32 @@ def test_a_database_in_a_jobs_own_folder_is_refused() -> None:
 
 def test_a_package_under_another_name_is_not_pinned() -> None:
     assert _requirement("opencv-of-another-name") == "opencv-of-another-name"
+
+
+@pytest.mark.parametrize("key", ["initial_model_sha256", "model_sha256"])
+def test_an_alias_that_has_moved_is_named_with_the_version_that_goes_on(
+    key: str, registry: Registry, tiny_model: str, tmp_path: Path
+) -> None:
+    name, output = f"gwm-{uuid.uuid4().hex[:8]}", str(tmp_path / "output")
+    tracking = TrainTrackingConfig(
+        uri=registry.server, experiment=name, registered_model=name, system_metrics=False
+    )
+    other = shutil.copytree(tiny_model, tmp_path / "other")
+    (other / "segmenter.json").write_text(f"{(other / 'segmenter.json').read_text()}\n")
+    config = TrainConfig(flow="flow", output=str(other), tracking=tracking)
+    logger = MlflowLogger.start(
+        Job(command="train", config=config, output=Dataset(url=str(other)), values={})
+    )
+    for model in (tiny_model, str(other)):
+        logger.log_segmenter(model, Model.open(model).sha256, step=1)
+    assert logger.finish("FINISHED") == 0
+
+    registry.client.set_registered_model_alias(name, "champion", "1")
+    begun = model_folder(f"models:/{name}@champion", tracking, output)
+    Dataset.open(output, kind="model", values={key: Model.open(begun).sha256})
+    assert model_folder(f"models:/{name}@champion", tracking, output) == begun
+    registry.client.set_registered_model_alias(name, "champion", "2")
+    with pytest.raises(GwmError, match=f"has moved to version 2 .* with version 1: give models:/{name}/1 to"):
+        model_folder(f"models:/{name}@champion", tracking, output)
+    assert model_folder(f"models:/{name}/1", tracking, output) == begun
+    assert not Path(begun).with_name("2").exists()
