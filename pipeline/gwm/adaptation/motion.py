@@ -23,7 +23,7 @@ from gwm.config import AdaptConfig, DecodeConfig, PrepareConfig, TrainConfig
 from gwm.engine.job import Job
 from gwm.engine.run import Run
 from gwm.engine.workload import Workload
-from gwm.flow.job import compute_flow, flow_job
+from gwm.flow.job import begin_flow, compute_flow
 from gwm.formats import layouts, ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.flow_reader import FlowDataset, open_flow_dataset
@@ -175,7 +175,7 @@ def are_sampled(videos: Sequence[Source], config: AdaptConfig) -> bool:
 def add_flow(run: Run, config: PrepareConfig, videos: Sequence[Source]) -> Dataset:
     """Computes the flow of more clips of these videos, if `max_frames` allows any."""
     inputs = JobInputs(config, videos)
-    job = flow_job(config, inputs).begin(inputs.root)
+    job = begin_flow(config, inputs)
     RegionsOfInterest.given(config.decode).keep_in(job.output)
     if inputs.clips_allowed(job.output.take_up()):
         compute_flow(run, job, inputs, Workload.left_of(job, inputs))

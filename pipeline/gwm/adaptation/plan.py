@@ -16,7 +16,7 @@ from gwm.common.fingerprint import NEUTRAL, flatten
 from gwm.common.torch_setup import flush_denormals
 from gwm.config import AdaptConfig, DistillConfig, EstimateFlowConfig
 from gwm.engine.job import Job
-from gwm.engine.resolve import check_job_precision, resolve
+from gwm.engine.resolve import check_job_precision, resolve, with_backbone
 from gwm.engine.resources import flow_network, num_cpus_at, torch_device
 from gwm.engine.workload import Workload
 from gwm.flow.estimate_flow import load_estimator
@@ -133,7 +133,7 @@ def plan_learning(
     if objects:
         check_takes_boxes(job)
     elif not plan.only_fits_examples:
-        check(job, photographs, videos if needs_flow or photographs else ())
+        plan = replace(plan, job=check(job, photographs, videos if needs_flow or photographs else ()))
     return plan
 
 
@@ -222,11 +222,16 @@ def chosen_inputs(config: AdaptConfig, sources: Iterable[Source]) -> tuple[list[
     return photographs.chosen(), [*chosen, *(clips[place] for place in places)]
 
 
-def check(job: Job[AdaptConfig], photographs: Sequence[Source], videos: Sequence[Source]) -> None:
-    """Raises GwmError if needed weights cannot be loaded, or if the model cannot be trained on these inputs."""
+def check(job: Job[AdaptConfig], photographs: Sequence[Source], videos: Sequence[Source]) -> Job[AdaptConfig]:
+    """Returns the job with the digest of its backbone.
+
+    Raises GwmError if needed weights cannot be loaded or have changed, or if the model cannot learn from these inputs.
+    """
     if job.model is None:
         fresh = Model.of(fresh_segmenter(job.config.segmenter), "", "")
         check_precision(job.config.precision, fresh, torch_device(job.config.placement.see_photographs))
+        job = with_backbone(job, fresh.segmenter())
+        job.check_output()
     elif photographs and job.model.segmenter().backbone is None:
         raise GwmError(
             f"model={job.model.url} is a U-Net, which cannot be trained on still images: leave model= out, and gwm "
@@ -235,6 +240,7 @@ def check(job: Job[AdaptConfig], photographs: Sequence[Source], videos: Sequence
     if videos:
         RegionsOfInterest.given(job.config.decode).check_frames(videos, job.config.decode, job.output.url)
         load_estimator(flow_estimator(job.config), "cpu", section="")
+    return job
 
 
 def check_takes_boxes(job: Job[AdaptConfig]) -> None:

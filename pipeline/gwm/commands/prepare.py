@@ -8,7 +8,7 @@ from gwm.engine.marking import accept_inputs, marks_output
 from gwm.engine.run import SharedOptions, open_run
 from gwm.engine.workload import Workload
 from gwm.flow.estimate_flow import open_flow_source
-from gwm.flow.job import compute_flow, flow_job, with_sampling
+from gwm.flow.job import begin_flow, compute_flow, with_sampling
 from gwm.formats import layouts, ownership
 from gwm.resume.to_do import JobInputs
 from gwm.roi import RegionsOfInterest
@@ -25,7 +25,7 @@ def prepare(config: PrepareConfig) -> dict[str, Any]:
     open_flow_source(config, "cpu")  # the network has its weights; no cluster was joined for this
     roi = RegionsOfInterest.given(config.decode)
     roi.check(videos.of_all_parts(), config.decode, config.output)
-    job = flow_job(config, videos).begin(videos.root)
+    job = begin_flow(config, videos)
     roi.keep_in(job.output)
     accept_inputs(videos)
     if not config.skip_motionless:
@@ -35,6 +35,7 @@ def prepare(config: PrepareConfig) -> dict[str, Any]:
     workload = Workload.left_of(job, videos)
     with open_run(job, SharedOptions.of(config), workload) as run:
         summary = compute_flow(run, job, videos, workload)
+        run.logger.log_result(summary)
     videos.shares.say()
     if config.part is None:  # one part of a job may well be empty
         _check_not_empty(config, summary)

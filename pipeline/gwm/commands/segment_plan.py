@@ -19,9 +19,9 @@ from gwm.engine.workload import Workload
 from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.job_states import recorded_states
-from gwm.formats.model import Model, check_finder, check_refinement
+from gwm.formats.model import Model, check_finder, check_refinement, merger_sha256
 from gwm.formats.model_folder import has_model
-from gwm.formats.record import read_record
+from gwm.formats.record import MERGER_KEY, read_record
 from gwm.formats.side_files import SIDE_FILES, STUDENTS
 from gwm.io import storage
 from gwm.masks.auto_tiles import with_chosen_tiles
@@ -113,6 +113,9 @@ def plan_segment(config: SegmentConfig, inputs: JobInputs | None = None) -> Segm
     if config.write_embeddings and existing is None and initial_model is not None:
         _check_model_has_backbone(config, initial_model)
     check_finder(config, merges=lambda: initial_model is not None and initial_model.needs_anchors)
+    if model and (sha256 := merger_sha256(config.merge, model)):
+        job = job.with_weights(MERGER_KEY, sha256)
+        job.check_output(inputs.root)
     return SegmentPlan(
         config=config,
         inputs=inputs,

@@ -7,7 +7,7 @@ from typing import Generic, TypeVar
 from gwm.common.fingerprint import WORK_SIZES, Scalar, digest
 from gwm.formats.dataset import Dataset, check_writable
 from gwm.formats.model import Model
-from gwm.formats.record import Kind, encode_record, parse_record, read_record
+from gwm.formats.record import BY_CONTENT_KEY, WEIGHTS, Kind, encode_record, parse_record, read_record
 
 C = TypeVar("C", covariant=True)
 
@@ -68,6 +68,18 @@ class Job(Generic[C]):
             new = parse_record(encode_record(OUTPUTS[self.command], self.values, root), url)
             begun.check_same(new, url, unknown)
 
+    def with_weights(self, key: str, sha256: str, in_shards: str | None = None) -> "Job[C]":
+        """Returns the job with the digest of the weights that it has loaded, so that `begin` refuses any others.
+
+        `key` is one of WEIGHTS. An output that was begun without this digest stays without it, and goes on unless its
+        shards state another one: `in_shards`.
+        """
+        begun = read_record(self.output.url)
+        if begun is None or key in begun.values or in_shards not in (None, sha256):
+            return replace(self, values={**self.values, key: sha256})
+        option, _ = WEIGHTS[key]
+        return replace(self, values={**self.values, option: begun.text(option)}) if in_shards else self
+
     def without(self, key: str) -> "Job[C]":
         """Returns a copy of the job in which option `key` is not recorded, so that a rerun may change it."""
         return replace(self, values={name: value for name, value in self.values.items() if name != key})
@@ -85,5 +97,5 @@ class Job(Generic[C]):
     @property
     def unit_fingerprint(self) -> str:
         """A hash of the options that determine the result, except paths. It goes into the names of output shards."""
-        ignored = {*PLACES, "direct", "even_sampling_px"}
+        ignored = {*PLACES, *WEIGHTS, BY_CONTENT_KEY, "direct", "even_sampling_px"}
         return digest({name: value for name, value in self.values.items() if name not in ignored})

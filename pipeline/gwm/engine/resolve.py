@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from gwm.common.console import say_once
 from gwm.common.fingerprint import Scalar, result_values
@@ -12,13 +12,16 @@ from gwm.engine.job import Job
 from gwm.engine.resources import network_stage, torch_device, with_devices
 from gwm.formats import layouts, ownership
 from gwm.formats.dataset import Dataset
-from gwm.formats.model import Model, check_precision, with_shared_weights
-from gwm.formats.record import GIVEN_RANGE_KEY, DatasetRecord
+from gwm.formats.model import Model, backbone_sha256, check_precision, with_shared_weights
+from gwm.formats.record import BACKBONE_KEY, GIVEN_RANGE_KEY, DatasetRecord
 from gwm.inputs.kinds import Source
 from gwm.io import config_paths, storage
 from gwm.media.value_range import value_range
 from gwm.resume.moves import with_moved_files
 from gwm_model.image_io.estimated_range import is_given
+
+if TYPE_CHECKING:  # it imports torch
+    from gwm_model.networks.segmenter import Segmenter
 
 Config = TypeVar(
     "Config", PrepareConfig, TrainConfig, AdaptConfig, DistillConfig, SegmentConfig, EvaluateConfig
@@ -79,6 +82,13 @@ def with_original_decoding(
         )
         decode = replace(decode, value_range=found)
     return replace(config, decode=decode)
+
+
+def with_backbone(job: Job[Config], start: "Segmenter") -> Job[Config]:
+    """Returns a training's job with the digest of its pretrained backbone, unless a model has brought that."""
+    if job.model is not None or start.backbone is None or start.config.backbone.weights == "none":
+        return job
+    return job.with_weights(BACKBONE_KEY, backbone_sha256(start.backbone))
 
 
 def check_job_precision(job: Job[Any]) -> None:

@@ -26,7 +26,7 @@ from gwm.flow.fit import likely_mistake
 from gwm.flow.flow_files import FlowFiles, FlowPx
 from gwm.formats import ownership
 from gwm.formats.flow_record import encode_flow, resize_flow
-from gwm.formats.record import OWN_NETWORK_KEY
+from gwm.formats.record import FLOW_WEIGHTS_KEY, OWN_NETWORK_KEY
 from gwm.io import storage
 from gwm.media.video import Frames, fitted_size
 from gwm.resume.units import Clip, ClipFlow
@@ -119,7 +119,7 @@ class EstimateFlow(Stage[Clip, Clip]):
 
     def __init__(self, job: Job[PrepareConfig]) -> None:
         self._config = job.config
-        self._own_network_sha256 = job.values.get(OWN_NETWORK_KEY)
+        self._weights_sha256 = job.values.get(OWN_NETWORK_KEY) or job.values.get(FLOW_WEIGHTS_KEY)
 
     def load(self, device: str, num_threads: int) -> None:
         """Loads the flow estimator, or opens the flow files that replace it."""
@@ -127,10 +127,11 @@ class EstimateFlow(Stage[Clip, Clip]):
         self._source = open_flow_source(self._config, device)
         if isinstance(self._source, FlowEstimator):
             self._source.on_progress = Progress.within_unit
-        if self._own_network_sha256 not in (None, self._source.weights_sha256):
+        if self._weights_sha256 not in (None, self._source.weights_sha256):
             raise GwmError(
                 f"The flow network {self._config.estimate_flow.estimator} has other weights or other code on a worker "
-                "than when the job began: its function must return the same network every time, on every machine."
+                "than when the job began: every machine needs the same weights, and a function of yours must return "
+                "the same network every time."
             )
 
     def work_together(self, units: Sequence[Clip]) -> None:
@@ -190,7 +191,7 @@ class EstimateFlow(Stage[Clip, Clip]):
         for gap in gaps:
             flow_px = torch.as_tensor(flow_by_gap.pop(gap)).cpu().numpy()
             vectors[gap] = stored_flow(flow_px, exists[gap], height_px, width_px)
-            if self._own_network_sha256 is not None:
+            if self._config.estimate_flow.has_network and self._config.estimate_flow.is_own_network:
                 self._check_own_flow(clip, frames, gap, flow_px, exists[gap])
         return ClipFlow(
             height_px=height_px,

@@ -1,11 +1,14 @@
 """The flow job turns videos into flow shards. `gwm prepare` runs it, and so does `gwm adapt` for videos."""
 
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from itertools import islice
 from typing import Any, Literal
 
 from gwm.common.console import say
+from gwm.common.errors import GwmError
 from gwm.common.fingerprint import Scalar
 from gwm.common.local_ray import is_one_machine
 from gwm.config import DecodeConfig, PrepareConfig
@@ -19,13 +22,16 @@ from gwm.engine.workload import Workload
 from gwm.flow.bundles import VideoGroup, in_groups
 from gwm.flow.changed_files import remove_changed_clips
 from gwm.flow.decode_clip import DecodeClip
-from gwm.flow.estimate_flow import EstimateFlow, own_network_values, with_shared_weights
+from gwm.flow.estimate_flow import EstimateFlow, open_flow_source, own_network_values, with_shared_weights
 from gwm.flow.plan_clips import PlanClips
 from gwm.flow.write_flow_shard import WriteFlowShard
 from gwm.formats.dataset import Dataset
-from gwm.formats.record import DatasetRecord, read_record
+from gwm.formats.manifest import unit_of
+from gwm.formats.provenance import flow_rests_on
+from gwm.formats.record import BY_CONTENT_KEY, FLOW_WEIGHTS_KEY, DatasetRecord, read_record
 from gwm.resume.to_do import JobInputs
 from gwm.resume.units import Input, Outcome
+from gwm_model import provenance
 from gwm_model.devices.plan import plan_for
 
 SHORT_CLIP_FRAMES = 8
@@ -67,8 +73,30 @@ def flow_job(config: PrepareConfig, videos: JobInputs) -> Job[PrepareConfig]:
     even_sampling_px = _even_sampling_px(config, videos, existing)
     contents: dict[str, Scalar] = {"even_sampling_px": even_sampling_px} if even_sampling_px else {}
     contents |= own_network_values(config.estimate_flow)
+    if existing is None or existing.number(BY_CONTENT_KEY):
+        contents[BY_CONTENT_KEY] = True
     job = resolve("prepare", config, existing, contents, sources=videos)
     return job.without("max_frames")  # a larger budget adds to the same output
+
+
+def begin_flow(config: PrepareConfig, videos: JobInputs) -> Job[PrepareConfig]:
+    """Returns the `flow_job` with its output. Raises GwmError if that was begun with other options or other weights."""
+    job = flow_job(config, videos)
+    if sha256 := open_flow_source(job.config, "cpu").weights_sha256:
+        job = job.with_weights(FLOW_WEIGHTS_KEY, sha256, _weights_in_shards(config.output))
+    options = job.config.estimate_flow
+    return job.begin(videos.root, rests_on=provenance.of_flow(None if options.files else options.estimator))
+
+
+def _weights_in_shards(output: str) -> str | None:
+    """Returns the digest of weights that one shard states, if the output's dataset.json has none."""
+    dataset = Dataset.found(output)
+    if dataset is None or FLOW_WEIGHTS_KEY in dataset.record.values:
+        return None
+    for url in islice(dataset.shards(), 1):
+        with suppress(GwmError), dataset.open_shard(unit_of(url)) as shard:
+            return (shard.schema_arrow.metadata or {}).get(b"weights_sha256", b"").decode() or None
+    return None
 
 
 def _with_iterations(config: PrepareConfig, existing: DatasetRecord | None) -> PrepareConfig:
@@ -110,10 +138,13 @@ def compute_flow(run: Run, job: Job[PrepareConfig], videos: JobInputs, workload:
         has_added = _add_clips(running, stages, videos)
         while has_added and _has_budget_left(job, videos):
             has_added = _add_clips(running, stages, videos)
+        weights: dict[str, Any] = {key: job.values[key] for key in {FLOW_WEIGHTS_KEY} & job.values.keys()}
         return running.write_summary(
             videos=running.totals.num_inputs,
             rows=running.totals.num_rows,
             motionless_clips=sum(entry.is_video for entry in job.output.skipped()),
+            rests_on=provenance.with_terms(flow_rests_on([job.output])),
+            **weights,
             **running.sum_up(),
         )
 

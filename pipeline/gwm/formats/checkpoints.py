@@ -22,8 +22,9 @@ from gwm.common.errors import GwmError
 from gwm.common.load_config import load_config
 from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
-from gwm.formats.model import Model, fresh_segmenter
+from gwm.formats.model import Model, backbone_sha256, fresh_segmenter
 from gwm.formats.model_folder import has_model
+from gwm.formats.record import BACKBONE_KEY, WEIGHTS
 from gwm.formats.seen_videos import marks_of_training
 from gwm.io import storage
 from gwm_model.config import CONFIG_FILE, WEIGHTS_FILE, SegmenterConfig
@@ -119,6 +120,15 @@ def segmenter_of(output: str, checkpoint: Checkpoint) -> Segmenter:
         segmenter = fresh_segmenter(
             replace(load_config(SegmenterConfig, None, words), photo_layer=has_photo_layer)
         )
+        if (
+            (begun := record.text(BACKBONE_KEY))
+            and segmenter.backbone
+            and begun != backbone_sha256(segmenter.backbone)
+        ):
+            raise GwmError(
+                f"The training in {output} is unfinished, and began with other weights than those that "
+                f"{' or '.join(WEIGHTS[BACKBONE_KEY])} names now: put the original weights back."
+            )
     segmenter.rests_on |= record.rests_on
     segmenter.trained_on |= marks_of_training(output)
     stored = load(checkpoint.content)

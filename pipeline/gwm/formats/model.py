@@ -251,6 +251,13 @@ def describe_backbone(segmenter: "Segmenter") -> dict[str, str]:
     return {"name": segmenter.config.backbone.name, "weights": digest} | ({"known": known} if known else {})
 
 
+def backbone_sha256(backbone: "Backbone") -> str:
+    """Returns a digest of all of a backbone's weights, whatever their names and their file's format."""
+    tensors = (each for each in backbone.state_dict().values() if each.is_floating_point())
+    digests = (hashlib.sha256(each.half().cpu().numpy().tobytes()).digest() for each in tensors)
+    return hashlib.sha256(b"".join(sorted(digests))).hexdigest()
+
+
 def is_fallback(model: str) -> bool:
     """Whether a model folder holds a fallback model: one that gwm trains in seconds if all cameras are static."""
     return storage.exists(storage.join(model, FALLBACK_MARK))
@@ -428,6 +435,12 @@ def _uses_merger(merge: MergeConfig, merges: Callable[[], bool]) -> bool:
             "It is for models that were trained without pseudo-labels."
         )
     return is_needed
+
+
+def merger_sha256(merge: MergeConfig, model: Model) -> str | None:
+    """Returns the digest of the pretrained weights that merge a model's regions, or None if it needs none."""
+    is_needed = merge.features == "backbone" and merge.backbone.weights != "none" and model.needs_anchors
+    return backbone_sha256(_open_merger(merge, "cpu")) if is_needed else None
 
 
 def _open_merger(merge: MergeConfig, device: str) -> "Backbone":

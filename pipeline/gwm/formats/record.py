@@ -14,6 +14,7 @@ from gwm.formats import ownership
 from gwm.formats.migrate import FORMAT_VERSION, migrated
 from gwm.io import storage
 from gwm_model import provenance
+from gwm_model.config import BACKBONE_VARIABLE, RAFT_VARIABLE
 from gwm_model.detector.objects import Category
 from gwm_model.image_io.estimated_range import EstimatedRange
 
@@ -29,6 +30,15 @@ MASK_METHOD = 13
 model and options change, so that a rerun can warn that its output mixes two methods."""
 OWN_NETWORK_KEY = "flow_network_sha256"
 """The key under which flow records the digest of a user's network."""
+FLOW_WEIGHTS_KEY, BACKBONE_KEY, MERGER_KEY = "flow_weights_sha256", "backbone_sha256", "merger_sha256"
+WEIGHTS = {
+    FLOW_WEIGHTS_KEY: ("estimate_flow.weights", RAFT_VARIABLE),
+    BACKBONE_KEY: ("segmenter.backbone.weights", BACKBONE_VARIABLE),
+    MERGER_KEY: ("merge.backbone.weights", BACKBONE_VARIABLE),
+}
+"""The keys under which outputs record digests of pretrained weights, with the option and variable naming these."""
+BY_CONTENT_KEY = "units_by_content"
+"""The key that marks flow in which the names of shards tell a video's content if they cannot tell its size."""
 GIVEN_RANGE_KEY = "value_range_is_given"
 """The key that marks the recorded `decode.value_range` as a user's, and not as gwm's estimate."""
 IN_WORDS = {
@@ -82,7 +92,7 @@ class DatasetRecord:
     value_range: tuple[float, ...] = ()
     flow_gaps: tuple[int, ...] = ()
     rests_on: provenance.RestsOn = frozenset()
-    """The pretrained weights behind masks. For a model, those that were known when its training began."""
+    """The pretrained weights behind masks or flow. For a model, those that were known when its training began."""
 
     @property
     def is_closed(self) -> bool:
@@ -124,12 +134,18 @@ class DatasetRecord:
         if self.kind != new.kind:
             raise GwmError(f"{url} holds a {self.kind} dataset already: choose another output.")
         self.check_not_closed(url)
-        ignored = INPUTS if new.root else ()
+        ignored = {*WEIGHTS, *(INPUTS if new.root else ())}
         expected = {**new.values, **{key: self.values.get(key) for key in unknown}}
         differences = _differences(_without(self.values, ignored), _without(expected, ignored))
         if self.fingerprint != new.fingerprint and differences:
             made = " and ".join(differences[:MAX_DIFFERENCES])
             raise GwmError(f"{url} was made {made}: choose another output, or use the original options.")
+        for key, (option, variable) in WEIGHTS.items():
+            if new.values.get(key) not in (None, self.values.get(key)):
+                raise GwmError(
+                    f"{url} was made with other weights than those that {option} or {variable} names now: choose "
+                    "another output, or name the original weights."
+                )
 
     def check_not_closed(self, url: str, option: str = "") -> None:
         """Raises GwmError if the output is closed; `option` is as in `closed_error`."""
@@ -165,11 +181,10 @@ def encode_record(
         "fingerprint": digest(_without(values, INPUTS if root else ())),
         "config": {**values},
         "root": root,
+        provenance.KEY: sorted(rests_on),
     }
     if kind != "model":
         content["shared"] = False
-    if kind != "flow":
-        content[provenance.KEY] = sorted(rests_on)
     if kind == "masks":
         content["method"] = MASK_METHOD
     if kind == "masks" and kept_types:

@@ -19,7 +19,7 @@ from gwm.formats.dataset import Dataset
 from gwm.formats.input_index import Manifest
 from gwm.formats.input_lists import LISTS_FOLDER, is_stored_list
 from gwm.formats.manifest import ShardEntry
-from gwm.formats.record import INPUTS, DatasetRecord, read_record, update_record
+from gwm.formats.record import INPUTS, WEIGHTS, DatasetRecord, read_record, update_record
 from gwm.inputs.checksums import UNKNOWN, checksum
 from gwm.inputs.file_kinds import READ_AT_ONCE
 from gwm.inputs.files import present, with_size
@@ -174,8 +174,14 @@ def change_since_training(model: DatasetRecord, images: str, sources: Iterable[S
 
 
 def with_moved_files(values: Mapping[str, Scalar], begun: DatasetRecord) -> dict[str, Scalar]:
-    """Returns a job's options with moved weights and flow files at their former paths, so shard names stay the same."""
+    """Returns a job's options with moved weights and flow files at their former paths, so shard names stay the same.
+
+    Weights whose digest the output has recorded may lie anywhere, since `Job.with_weights` compares that.
+    """
     restored = dict(values)
+    for key, (option, _) in WEIGHTS.items():
+        if key in begun.values and option in values:
+            restored |= {key: begun.values[key], option: begun.values[option]}
     for key, value in values.items():
         is_path = key.endswith((".weights", ".files"))
         if is_path and _has_moved(begun.text(key) or "", str(value)):

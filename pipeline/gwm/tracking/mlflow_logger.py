@@ -27,6 +27,7 @@ from gwm.formats.manifest import ShardEntry, content_digest
 from gwm.formats.model import Model
 from gwm.formats.ownership.layout import OWN_STORE, REPORT
 from gwm.formats.provenance import predictions_rest_on
+from gwm.formats.record import FLOW_WEIGHTS_KEY
 from gwm.formats.shard_index import ShardIndex
 from gwm.io import storage
 from gwm.tracking.mlflow_models import FOLDER, SegmenterFiles, find_logged_model, log_segmenter
@@ -178,6 +179,8 @@ class MlflowLogger:
         self._put(lambda run: run.set_warning(summary.get("warning", "")))
         if "rests_on" in summary:
             self.set_tags({RESTS_ON_TAG: in_one_line(summary["rests_on"])})
+        if FLOW_WEIGHTS_KEY in summary:
+            self.set_tags({f"gwm.{FLOW_WEIGHTS_KEY}": summary[FLOW_WEIGHTS_KEY]})
         self._put(partial(_upload_report, summary["output"], ""))
         if summary["command"] == "segment":  # it may have trained a model
             self._put(partial(_upload_report, summary["output"], "model"))

@@ -8,7 +8,7 @@ from gwm.common.console import say
 from gwm.common.errors import GwmError
 from gwm.config import TrainConfig
 from gwm.engine.job import Job
-from gwm.engine.resolve import resolve
+from gwm.engine.resolve import resolve, with_backbone
 from gwm.engine.resources import torch_device
 from gwm.engine.run import Run, SharedOptions, uses_ray
 from gwm.engine.workload import Workload
@@ -103,6 +103,7 @@ def begin_training(config: TrainConfig, *, adds_probe: bool = True) -> TrainingP
         set_up_training(job.config.placement.train_worker)
     segmenter = initial_segmenter(job.config, job.model)
     _keep_or_drop_instance_head(segmenter)
+    job = with_backbone(job, segmenter)
 
     is_builtin_needed = not is_finished and (job.model is None or adds_probe)
     builtin = builtin_beside(segmenter) if is_builtin_needed else None
