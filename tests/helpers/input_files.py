@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+import av
 import cv2
 import numpy as np
 import pyarrow as pa
@@ -77,6 +78,17 @@ def write_tar(path: Path, files: Mapping[str, bytes]) -> Path:
             member = tarfile.TarInfo(name)
             member.size, member.mtime = len(content), 0.5  # a fraction makes a pax header, as in WebDataset
             tar.addfile(member, io.BytesIO(content))
+    return path
+
+
+def remuxed(video: Path, path: Path) -> Path:
+    """Copies a video's packets into the container that the suffix of `path` names."""
+    with av.open(str(video)) as source, av.open(str(path), "w") as target:
+        stream = target.add_stream_from_template(source.streams.video[0])
+        for packet in source.demux(video=0):
+            if packet.size:
+                packet.stream = stream
+                target.mux(packet)
     return path
 
 

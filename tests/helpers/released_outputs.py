@@ -206,6 +206,10 @@ FOLDERS = [
         Row(f"train @sampled-flow @killed-training {DEFAULT} segmenter.hidden_channels=8 "
             "segmenter.reduced_channels=8", 1, tier="slow"),
     ], {"photos": "3b078746/photos", "sampled-flow": "3b078746/sampled-flow"}),
+    Folder("ac4ec322/seen", "/tmp/released-ac4ec322-videos", [
+        Row(f"prepare @tars @tars-flow {JOBS}", 0),
+        Row(f"prepare @loose @loose-flow {JOBS}", 0),
+    ]),
 ]
 # fmt: on
 ROWS = [(folder, row) for folder in FOLDERS for row in folder.rows]

@@ -173,7 +173,7 @@ def test_a_model_with_a_highest_frame_loss_is_trained_on_with_todays_objective(t
 def test_the_table_has_every_stored_output() -> None:
     listed = {folder.path_of(row) for folder, row in ROWS} | {LATEST / "tiny-model"}
     assert [record for record in RELEASED.rglob("dataset.json") if listed.isdisjoint(record.parents)] == []
-    assert len({folder.stored.partition("/")[0] for folder, _ in ROWS}) == 14
+    assert len({folder.stored.partition("/")[0] for folder, _ in ROWS}) == 15
 
 
 @pytest.mark.parametrize(("folder", "row"), cases(of_command("prepare")))

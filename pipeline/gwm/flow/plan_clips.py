@@ -35,6 +35,7 @@ from gwm.flow.keyframes import Gops
 from gwm.formats.dataset import unit_id
 from gwm.formats.flow_folders import ExportedFlow, files_stamp, record_stamp
 from gwm.formats.manifest import ShardEntry
+from gwm.formats.record import BY_CONTENT_KEY
 from gwm.inputs.files import with_size
 from gwm.inputs.kinds import Source
 from gwm.inputs.positions import joined_as_begun
@@ -42,6 +43,7 @@ from gwm.media.ffmpeg.index import VideoIndex
 from gwm.media.frames import all_frames
 from gwm.media.runs import Numbers, keyframes_before
 from gwm.media.video import fitted_size
+from gwm.media.video_digests import video_digest
 from gwm.resume.budget import passes
 from gwm.resume.units import Bundle, Clip, Ended, Input, SampledClip, Unit
 from gwm.roi import RegionsOfInterest
@@ -134,13 +136,19 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
             )
         height_px, width_px = _decoded_size(source, index, decode)
         files = all_frames(source, index)
+        digest = video_digest(files, decode)
+        # Joined datasets count a shard's name once, and two archives may have other videos under the same name.
+        content = (
+            [digest.hex()] if not source.size_bytes and self._output.record.number(BY_CONTENT_KEY) else []
+        )
 
         def fields(positions: Sequence[int], *id_parts: str | int) -> dict[str, Any]:
             """Returns what both kinds of clip record of the frames to decode."""
             numbers = selected[positions]
             return {
-                "unit": self._unit_id(source, *id_parts, *revision(index)),
+                "unit": self._unit_id(source, *id_parts, *revision(index), *content),
                 "source": source.name,
+                "video_digest": digest,
                 "frame_index": numbers.tolist(),
                 "pts_s": index.stated_stamps_s[numbers].tolist(),
                 "files": files.pick(numbers.tolist()),

@@ -47,7 +47,7 @@ def flow_shard(clip: Clip, config: EstimateFlowConfig) -> pa.Table:
     frames = clip.frames
     if flow is None or frames is None:
         raise ValueError("a clip must have its flow first")
-    provenance = {"source": clip.source, **_provenance(flow, config)}
+    provenance = {"source": clip.source, "video_digest": clip.video_digest.hex(), **_provenance(flow, config)}
     schema = flow_schema(config.gaps, flow.height_px, flow.width_px, provenance)
     schema = schema.with_metadata(
         {**schema.metadata, **shard_metadata(clip.keys, clip.video_units, clip.versions)}

@@ -267,14 +267,22 @@ class Dataset:
         is_ours = values["video"] >= 0
         return ShardIndex(listed.units[is_ours], values[is_ours], [*sources])
 
-    def video_contents(self) -> dict[str, bytes | None]:
-        """Returns the `ShardEntry.content` of each video that has a shard, by name, as `recordings_of` takes it."""
-        contents: dict[str, bytes | None] = {}
+    def video_entries(self) -> dict[str, ShardEntry]:
+        """Returns one manifest row of each video that has a shard, by name; if possible, one with a `video_digest`."""
+        found: dict[str, ShardEntry] = {}
         for rows in self.rows():
             places = {name: place for place, name in enumerate(rows["source"].to_pylist())}
-            new = np.array([place for name, place in places.items() if name not in contents], np.int64)
-            contents |= {e.source: e.content for e in manifest.entries_of(rows.take(new)) if e.is_video}
-        return contents
+            new = [
+                place for name, place in places.items() if not (name in found and found[name].video_digest)
+            ]
+            found |= {
+                e.source: e for e in manifest.entries_of(rows.take(np.array(new, np.int64))) if e.is_video
+            }
+        return found
+
+    def video_contents(self) -> dict[str, bytes | None]:
+        """Returns the `ShardEntry.content` of each video that has a shard, by name, as `recordings_of` takes it."""
+        return {name: entry.content for name, entry in self.video_entries().items()}
 
     def remove(self, inputs: Mapping[str, Collection[int] | None], known: Manifest | None = None) -> None:
         """Removes inputs from the output. `inputs` maps units to the hashes of image names, or to None for all.

@@ -13,7 +13,7 @@ To number shots across shards, count the earlier rows whose `has_flow_p1` is fal
 Single frames of a budget also have frames without flow: `nearby` has those around the row's own, and `background`, in
 a shard's first row, those of the whole video.
 Gaps count kept frames (decode.stride, decode.fps). Schema metadata: schema_version, kind, source, gaps,
-flow_scale, estimator, iterations, precision, weights_sha256, height_px, width_px; precomputed flow has
+video_digest, flow_scale, estimator, iterations, precision, weights_sha256, height_px, width_px; precomputed flow has
 estimator=files and lacks the next three keys. Shards of version 1 hold Arrow's `fixed_shape_tensor` in the place of
 lists, and no flow_height_px, flow_width_px and shot.
 """

@@ -83,6 +83,8 @@ class ShardEntry:
     """The total number of units of this unit's video or archive; 0 for standalone image files."""
     versions: bytes = field(default=b"", compare=False, repr=False)
     """A VERSION for each key; empty in outputs of earlier versions, which compare inputs by size only."""
+    video_digest: bytes = field(default=b"", compare=False, repr=False)
+    """For flow, what `media/video_digests.py` tells of the unit's video; empty in outputs of earlier versions."""
 
     @property
     def is_video(self) -> bool:
@@ -109,7 +111,7 @@ class ShardEntry:
 
     @property
     def content(self) -> bytes | None:
-        """A value that identical copies of this unit's video share: size and checksum. None without a checksum."""
+        """The size and checksum of this unit's input file, and its video's path in it. None without a checksum."""
         if not self.video_units or not any(found := self.versions[: VERSION["checksum"].itemsize]):
             return None
         in_archive = self.source[len(self.input_name) :]
@@ -140,6 +142,7 @@ SCHEMA = pa.schema(
         pa.field("keys", pa.binary(), nullable=False),
         pa.field("video_units", pa.int64(), nullable=False),
         pa.field("versions", pa.binary(), nullable=False),
+        pa.field("video_digest", pa.binary(), nullable=False),
     ]
 )
 
@@ -284,6 +287,7 @@ def shard_entry(unit: str, data: bytes, num_bytes: int | None = None) -> ShardEn
         keys=base64.b64decode(metadata.get(b"inputs", b"")),
         video_units=int(metadata.get(b"video_units", b"0")),
         versions=decode_checksums(metadata.get(b"checksums", b"")),
+        video_digest=bytes.fromhex(metadata.get(b"video_digest", b"").decode()),
     )
 
 
@@ -360,8 +364,8 @@ def _batches(part: bytes | str) -> Iterator[pa.RecordBatch]:
         groups = map(file.metadata.row_group, range(file.num_row_groups))
         row_bytes = max((each.total_byte_size // max(1, each.num_rows) for each in groups), default=0)
         for batch in file.iter_batches(_rows_at_once(row_bytes), use_threads=False):
-            if "versions" not in batch.schema.names:
-                batch = batch.append_column("versions", pa.repeat(b"", len(batch)))
+            for name in {"versions", "video_digest"}.difference(batch.schema.names):
+                batch = batch.append_column(name, pa.repeat(b"", len(batch)))
             yield pa.record_batch([batch[name] for name in SCHEMA.names], schema=SCHEMA)
 
 

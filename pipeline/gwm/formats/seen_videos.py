@@ -1,8 +1,9 @@
 """Tells which videos of a flow dataset a model, or a model that it started from, has trained on.
 
-segmenter.json lists a mark for each such video. A mark is a hash of the file's checksum, so it survives renaming,
-moving and cutting into listed clips, but not re-encoding. A video without a checksum, as at a web address, is marked by
-its name. The mark UNRECORDED says that the list is incomplete.
+segmenter.json lists two marks for each such video. One is a hash of its `video_digest`, so it survives renaming,
+packing into any archive, remuxing and cutting into listed clips, but not re-encoding. The other is a hash of its file's
+checksum, or of its name if it has none, and is all that models and flow of earlier versions have. The mark UNRECORDED
+says that the list is incomplete.
 """
 
 from collections.abc import Iterable, Iterator
@@ -15,7 +16,7 @@ from gwm.common.errors import GwmError
 from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.flow_reader import UNITS_FILE, FlowDataset, flow_dataset_urls
-from gwm.formats.manifest import KEY, name_digest
+from gwm.formats.manifest import KEY, ShardEntry, name_digest
 from gwm.formats.model import model_description
 from gwm.formats.record import read_record
 from gwm.inputs.recordings import recording_of
@@ -28,31 +29,38 @@ SEEN_FILE = "seen-videos.txt"
 MARK_BYTES = 6
 
 
-def _marks(name: str, content: bytes | None) -> list[str]:
-    """Returns the marks that a video can have, of which a model records the first."""
-    identities = [recording_of(name)]
-    if content is not None:
-        identities.insert(0, content[KEY["size"].itemsize :].hex())  # a list of videos tells no sizes
-    return [name_digest(identity)[:MARK_BYTES].hex() for identity in identities]
+def _mark(identity: str) -> str:
+    return name_digest(identity)[:MARK_BYTES].hex()
 
 
-def _marks_by_video(flow: FlowDataset) -> Iterator[tuple[int, list[str]]]:
-    """Yields the id and the `_marks` of each video that has frames in a dataset."""
-    contents = {dataset.url: dataset.video_contents() for dataset in flow.datasets}
+def _marks(entry: ShardEntry) -> set[str]:
+    """Returns the marks that a model records of a shard's video."""
+    content = entry.content  # its size is left out, since a list of videos tells none
+    of_file = recording_of(entry.source) if content is None else content[KEY["size"].itemsize :].hex()
+    return {_mark(identity) for identity in (of_file, entry.video_digest.hex()) if identity}
+
+
+def _entries_by_video(flow: FlowDataset) -> Iterator[tuple[int, ShardEntry]]:
+    """Yields the id and a manifest row of each video that has frames in a dataset."""
+    entries = {dataset.url: dataset.video_entries() for dataset in flow.datasets}
     for video in np.unique(flow.index.videos).tolist():
         dataset, name = flow.origin_of(flow.index.video_names[video])
-        yield video, _marks(name, contents[dataset.url].get(name))
+        yield video, entries[dataset.url].get(name) or ShardEntry(unit="", source=name)
 
 
 def marks_of(flow: FlowDataset) -> VideoMarks:
     """Returns what a model records of the videos on which it trains."""
-    return frozenset(marks[0] for _, marks in _marks_by_video(flow))
+    return frozenset(mark for _, entry in _entries_by_video(flow) for mark in _marks(entry))
 
 
 def are_seen(flow: FlowDataset, seen: VideoMarks) -> npt.NDArray[np.bool_]:
     """Returns, by video id, whether a video or another one of its recording is among the `seen` ones."""
     recordings = flow.recording_ids()
-    videos = [video for video, marks in _marks_by_video(flow) if not seen.isdisjoint(marks)]
+    videos = [
+        video
+        for video, entry in _entries_by_video(flow)
+        if not seen.isdisjoint({*_marks(entry), _mark(recording_of(entry.source))})
+    ]
     return np.isin(recordings, recordings[videos])
 
 
@@ -76,7 +84,7 @@ def marks_of_training(output: str) -> VideoMarks:
         # A copy of a model lacks the list of its shards.
         listed = storage.read_if_present(storage.join(output, UNITS_FILE))
         units = {*listed.decode().split()} if listed else {entry.unit for entry in shards}
-        marks = {_marks(entry.source, entry.content)[0] for entry in shards if entry.unit in units}
+        marks = {mark for entry in shards if entry.unit in units for mark in _marks(entry)}
         are_all_there = units <= {entry.unit for entry in shards}
         return frozenset(marks if are_all_there else {*marks, UNRECORDED})
     return frozenset({UNRECORDED})

@@ -4,7 +4,7 @@ import posixpath
 import re
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
-from itertools import groupby, islice
+from itertools import chain, groupby, islice
 from typing import TypeVar
 
 from gwm.inputs.kinds import ARCHIVE_SUFFIXES, KINDS, suffix_of
@@ -53,10 +53,11 @@ def _is_video(parent: str, clip_suffix: str) -> bool:
     return not is_in_archive and (clip_suffix == FRAMES_SUFFIX or ON_THE_WEB.match(parent) is not None)
 
 
-def recordings_of(contents: Mapping[str, Hashable]) -> dict[str, str]:
+def recordings_of(contents: Mapping[str, Hashable], *more: Mapping[str, Hashable]) -> dict[str, str]:
     """Maps each video's name to its recording's, which is the alphabetically first `recording_of` of its videos.
 
     `contents` has, by name, a value that identical files share, such as `ShardEntry.content`; None if it is unknown.
+    `more` are other such values, any of which also joins two videos.
     """
     joined: dict[str, str] = {}
 
@@ -67,7 +68,7 @@ def recordings_of(contents: Mapping[str, Hashable]) -> dict[str, str]:
 
     by_content: dict[Hashable, str] = {}
     names = {name: recording_of(name) for name in contents}
-    for name, content in contents.items():
+    for name, content in chain(contents.items(), *(each.items() for each in more)):
         if content is not None:
             one, other = sorted((first(names[name]), first(by_content.setdefault(content, names[name]))))
             if one != other:

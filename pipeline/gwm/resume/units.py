@@ -123,6 +123,8 @@ class Clip(Unit):
     width_px: int
     source_height_px: int
     source_width_px: int
+    video_digest: bytes = b""
+    """What identifies the whole video by its content; empty if that could not be read."""
     is_continued: bool = False
     """Whether the worker that decodes this clip continues with the next one."""
     frames: Frames | None = None

@@ -79,10 +79,11 @@ def with_recordings(flow: FlowDataset) -> FlowDataset:
 
 def _group_by_recording(flow: FlowDataset) -> list[list[str]]:
     """Groups the names of a dataset's videos by recording, which their paths and contents tell."""
-    contents_by_dataset = {dataset.url: dataset.video_contents() for dataset in flow.datasets}
+    entries_by_dataset = {dataset.url: dataset.video_entries() for dataset in flow.datasets}
     video_names = flow.index.video_names
     path_by_source: dict[str, str] = {}
     content_by_path: dict[str, Hashable] = {}
+    digest_by_path: dict[str, Hashable] = {}
     for video in np.unique(flow.index.videos).tolist():
         source = video_names[video]
         dataset, name = flow.origin_of(source)
@@ -92,9 +93,12 @@ def _group_by_recording(flow: FlowDataset) -> list[list[str]]:
             if not is_web(root):
                 path = storage.join(root, name)
         path_by_source[source] = path
-        content_by_path[path] = contents_by_dataset[dataset.url].get(name)
+        entry = entries_by_dataset[dataset.url].get(name)
+        content_by_path[path] = entry and entry.content
+        if entry and entry.video_digest:
+            digest_by_path[path] = entry.video_digest
 
-    recording_by_path = recordings_of(content_by_path)
+    recording_by_path = recordings_of(content_by_path, digest_by_path)
     groups = defaultdict[str, list[str]](list)
     for source, path in path_by_source.items():
         groups[recording_by_path[path]].append(source)

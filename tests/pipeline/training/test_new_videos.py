@@ -7,6 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from gwm.commands.prepare import prepare
 from gwm.commands.train import train
 from gwm.extras.demo.scenes import write_video
 from gwm.formats.comparison import read_comparison
@@ -19,6 +20,7 @@ from gwm_model import provenance
 from gwm_model.provenance import UNRECORDED
 from tests.helpers import default_model
 from tests.helpers.fixed_camera import footage
+from tests.helpers.input_files import remuxed, write_tar
 from tests.helpers.stages import StagesOfPrepare
 
 pytestmark = pytest.mark.usefixtures("without_ray")
@@ -54,13 +56,36 @@ def test_a_video_is_recognised_by_its_content_and_not_by_its_name(stages: Stages
     assert seen_names(prepared(stages, clips), seen) == ["renamed.mp4/0-0.4.mp4"]
 
 
+def test_a_video_is_the_same_in_any_archive_and_container(stages: StagesOfPrepare) -> None:
+    loose = write_videos(stages.folder / "loose", a=0, b=1, c=2)
+    a, b, c = (path.read_bytes() for path in sorted(loose.iterdir()))
+    may = write_tar(stages.folder / "may/00000.tar", {"a.mp4": a, "b.mp4": b})
+    june = write_tar(stages.folder / "june/00000.tar", {"a.mp4": c, "x.mp4": a, "y.mp4": b})
+    may_flow, june_flow = (
+        prepare(
+            stages.config(
+                videos=str(tar.parent),
+                output=f"{tar.parent}-flow",
+                decode={"spread_frames": 2, "max_clips": 1},
+            )
+        )["output"]
+        for tar in (may, june)
+    )
+    seen = marks_of(open_training_flow(may_flow))
+    assert seen_names(june_flow, seen) == ["00000.tar/x.mp4", "00000.tar/y.mp4"]
+    assert with_recordings(open_training_flow(f"[{may_flow},{june_flow}]")).num_recordings() == 3
+
+    remuxed(loose / "b.mp4", loose / "other.ts")
+    assert seen_names(prepared(stages, loose), seen) == ["a.mp4", "b.mp4", "other.ts"]
+
+
 def test_a_model_without_a_list_of_videos_is_traced_through_its_flow(stages: StagesOfPrepare) -> None:
     videos, model = write_videos(stages.folder / "videos", a=0), stages.folder / "model"
     flow = prepared(stages, videos)
     unet = "segmenter.architecture=unet", "segmenter.hidden_channels=8", "num_steps=1", "tracking.uri=none"
     train(default_model.training(flow, model, *unet, "report.num_samples=0"))
     description = json.loads((model / "segmenter.json").read_text())
-    recorded = {description.pop("trained_on")}
+    recorded = {*description.pop("trained_on").split()}
     (model / "segmenter.json").write_text(json.dumps(description))
 
     prepared(stages, write_videos(videos, later=1))
@@ -125,7 +150,7 @@ def test_no_video_of_any_ancestor_is_held_out(
         4,
         [held_out],
     )
-    assert len(seen_by(str(folder / "third"))) == 8
+    assert len(seen_by(str(folder / "third"))) == 2 * 8
     page = (folder / "third/report.html").read_text()
     assert ("points over the initial model" in page, "initial mask" in page) == (True, True)
 
