@@ -39,6 +39,7 @@ from gwm.engine.resources import Machines, flow_network, network_stage, say_devi
 from gwm.extras.demo.scenes import render_scene, write_davis_layout
 from gwm.extras.evaluate.evaluate import evaluate
 from gwm_model import load_segmenter
+from gwm_model.flow.estimator import DisFlow
 
 CPUS, GPUS = [{"CPU": 2.0}], [{"CPU": 4.0}, {"CPU": 16.0, "GPU": 2.0}]
 GPU_MACHINE = {"CPU": 11.0, "GPU": 1.0, MARK: 1.0}
@@ -84,7 +85,7 @@ def run_of(tmp_path: Path, tiny_model: str, rendered_flow: str, monkeypatch: pyt
 
         monkeypatch.setattr(f"{page.__module__}.open_run", open_run)
         monkeypatch.setattr(
-            "gwm.commands.prepare.open_flow_source", lambda *_: None
+            "gwm.flow.estimate_flow.load_estimator", lambda *_: DisFlow()
         )  # weights are not the matter
         monkeypatch.setattr("gwm.training.job.initial_segmenter", lambda *_: load_segmenter(tiny_model))
         with pytest.raises(KeyboardInterrupt):
