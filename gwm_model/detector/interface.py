@@ -73,6 +73,8 @@ class NetworkOutput:
     """The separate objects; None if the model has no detector, or if it did not run."""
     tiles: int = 1
     """The number of tiles along each side of the image."""
+    adds_small_objects: bool = False
+    """Whether the small ones of `raw_objects` join the foreground mask."""
 
 
 @with_tensors_as_arrays

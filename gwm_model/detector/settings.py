@@ -25,7 +25,9 @@ class Calibration:
     threshold: float = MIN_CONFIDENCE
     """The score that is reported as the default `min_confidence`."""
     tiles: int = 1
-    """The model's default number of tiles along each side of an image."""
+    """The number of tiles along each side of an image with which the model's objects are found by default."""
+    tiles_improve_mask: bool = True
+    """False if these tiles have not improved the foreground masks of held-out frames, and so serve only the objects."""
     object_px: float = 0.0
     """The size at which the head saw a typical object in training; 0 if it saw all sizes equally often."""
     voted_share: float = 0.0
@@ -36,6 +38,10 @@ class Calibration:
         require(self.tiles in range(1, MAX_TILES + 1), f"the calibration's tiles must be 1 to {MAX_TILES}")
         require(self.object_px >= 0, "the calibration's object_px must not be negative")
         require(0 <= self.voted_share <= 1, "the calibration's voted_share must lie between 0 and 1")
+
+    def default_tiles(self, *, with_objects: bool) -> int:
+        """Returns the number of tiles for separate objects, or else for the foreground mask alone."""
+        return self.tiles if with_objects or self.tiles_improve_mask else 1
 
     def confidence(self, score: float) -> float:
         """Returns the confidence that is reported for a score."""

@@ -174,8 +174,11 @@ class ObjectFinder(VideoPredictor):
             return outputs
         tile_sizes = [input_size(self.inputs, *as_pixels(image).shape[:2]) for image in small_images]
         views = tiled_views(self.extractor, images, tile_sizes, self.tiles)
+        # Without separate objects, tiles can only be meant for the mask.
+        is_for_mask = self.calibration.tiles_improve_mask or not self.with_instances
         return [
-            with_tiled_view(output, view, self.tiles) for output, view in zip(outputs, views, strict=True)
+            with_tiled_view(output, view, self.tiles, is_for_mask=is_for_mask)
+            for output, view in zip(outputs, views, strict=True)
         ]
 
     def _add_masks_of_tiles(self, outputs: list[NetworkOutput], images: Sequence[Downscaled]) -> None:

@@ -180,10 +180,12 @@ def _foreground_prediction(
         refined = refined_probability(near_region(coarse, request.within), request.image, config, device)
     probability = interpolate_map(refined, request.size_px)
 
-    # With tiles, all objects from MIN_CONFIDENCE on are decoded, so that the mask does not depend on the threshold.
-    lowest = min(request.min_confidence, MIN_CONFIDENCE) if output.tiles > 1 else request.min_confidence
+    # For the mask, all objects from MIN_CONFIDENCE on are decoded, so that it does not depend on the threshold.
+    lowest = request.min_confidence
+    if output.adds_small_objects:
+        lowest = min(lowest, MIN_CONFIDENCE)
     instances = _decode_instances(output.raw_objects, replace(request, min_confidence=lowest), config, device)
-    if instances and output.tiles > 1:
+    if instances and output.adds_small_objects:
         _paint_small_objects(probability, instances)
         refined = probability
     if instances:

@@ -40,7 +40,7 @@ def tiled_views(
     return [HeadView.of(by_index[index].numpy()) for index in range(len(images))]
 
 
-def with_tiled_view(whole: NetworkOutput, view: HeadView, tiles: int) -> NetworkOutput:
+def with_tiled_view(whole: NetworkOutput, view: HeadView, tiles: int, *, is_for_mask: bool) -> NetworkOutput:
     """Adds what the instance head sees in an image's tiles to its output; objects there raise its `object_score`."""
     views = replace(cast("HeadViews", whole.raw_objects), tiled=view)
     score = whole.object_score
@@ -48,7 +48,7 @@ def with_tiled_view(whole: NetworkOutput, view: HeadView, tiles: int) -> Network
         is_object = view.objectness > MIN_SCORED_OBJECTNESS
         patch_likeness = F.max_pool2d(torch.from_numpy(view.likeness * is_object)[None], CELLS_PER_PATCH)
         score = score.maximum(score_of(patch_likeness.view(1, 1, -1))[0, 0])
-    return replace(whole, raw_objects=views, tiles=tiles, object_score=score)
+    return replace(whole, raw_objects=views, tiles=tiles, adds_small_objects=is_for_mask, object_score=score)
 
 
 def tile_windows(tiles: int) -> list[Window]:

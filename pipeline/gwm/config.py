@@ -600,7 +600,7 @@ class SegmentConfig:
     tiles: int | Literal["auto"] | None = None
     """Also look at N x N overlapping tiles of each image, to find small objects; up to 8. It takes about N x N times as
     long. auto chooses N once for an output, from a sample of its images. The default is the number that the model
-    was trained with."""
+    was trained with, but without write_objects it is 1 if those tiles did not improve the model's masks."""
     tracks: TracksConfig = TracksConfig()
     """Options of write_objects. Changing them reruns tracking, without recomputing the masks."""
     write_alpha: bool = False
@@ -731,8 +731,8 @@ class EvaluateConfig:
     input_scales: tuple[float, ...] = (1.0,)
     """The network sees an image at its own input size times each of these; the logits are averaged."""
     tiles: int | None = None
-    """With model: also look at N x N overlapping tiles of each image, as in gwm segment. By default, it takes as many
-    as the model was trained with."""
+    """With model: also look at N x N overlapping tiles of each image, as in gwm segment, and by default as
+    many."""
     batch_size: int | None = None
     """Images in one forward pass; by default 2 on CPUs and 128 on a GPU."""
     precision: InferencePrecision = "auto"

@@ -60,7 +60,7 @@ def with_chosen_tiles(
     elif model is None:
         return replace(config, tiles=1)
     elif config.tiles is None:
-        return replace(config, tiles=_default_tiles(model))
+        return replace(config, tiles=_default_tiles(model, with_objects=config.write_objects))
     elif model.capabilities.own_downscaler:
         choice = TileChoice(1, f"{model.capabilities.name} has learned the size of its objects")
     elif model.finds_instances:
@@ -74,9 +74,9 @@ def with_chosen_tiles(
     return replace(config, tiles=choice.tiles)
 
 
-def _default_tiles(model: Model) -> int:
+def _default_tiles(model: Model, *, with_objects: bool) -> int:
     """Returns the model's own tiles, and tells the user if it has any."""
-    tiles = model.default_tiles
+    tiles = model.predictor.calibration.default_tiles(with_objects=with_objects)
     if tiles > 1:
         inform(
             f"gwm: this model has learned small objects, so its default is tiles={tiles}. For objects of another size "

@@ -23,8 +23,9 @@ from gwm.formats.instance_record import InstanceRecord, read_instance_record
 from gwm.io import storage
 from gwm.training.batches import BatchLoader, Share, without_bars
 from gwm.training.ranks import gathered
+from gwm.training.tile_check import MovingFrame
 from gwm_model.cores import in_lists, one_thread_each
-from gwm_model.detector.labels.components import component_sizes, label_components
+from gwm_model.detector.labels.components import component_sizes, label_components, motion_probability
 from gwm_model.detector.labels.cutouts import PastedObject, cut_out
 from gwm_model.detector.labels.image import LabelledImage
 from gwm_model.detector.labels.sam import (
@@ -179,6 +180,15 @@ class InstanceLabeller:
         ]
         return Labels([*crops], frames, cutouts=[])
 
+    def moving_frames(self, frame_ids: Sequence[int]) -> list[MovingFrame]:
+        """Returns those of the frames in which something moves, at the resolution that the flow shards have."""
+        frames = []
+        for frame_id, pseudo_label in self._with_motion(frame_ids).items():
+            image, watched = self._stored_frame(frame_id)
+            within = None if watched is None else resize_map(watched, image.shape[:2]) > 0.5
+            frames.append(MovingFrame(image, motion_probability(pseudo_label, image) > 0.5, within))
+        return frames
+
     def _grouped(self, labelled: dict[int, tuple[LabelledImage, list[PastedObject]]]) -> Labels:
         videos = self._loader.videos_of([*labelled]).tolist()
         cutouts_by_video = defaultdict[int, list[PastedObject]](list)
@@ -234,13 +244,17 @@ class InstanceLabeller:
 
     def _crop(self, frame_id: int, pseudo_label: np.ndarray, sizes_in_video: Sequence[float]) -> Crop:
         """Crops a frame at the resolution that the flow shards have."""
+        image, watched = self._stored_frame(frame_id)
+        typical_size = float(np.median(sizes_in_video))
+        return crop_around_motion(image, pseudo_label, watched, typical_size, np.random.default_rng(frame_id))
+
+    def _stored_frame(self, frame_id: int) -> tuple[Image, np.ndarray | None]:
+        """Returns a frame of the flow shards without letterboxing, and its region of interest, if it has one."""
         frame = self._loader.reader.read(frame_id)
         image, _ = without_bars(frame, self._loader.config)
         height, width = image.shape[:2]
         image = resize_image(image, *downscaled_size(height, width, LABELLING.max_frame_side_px))
-        watched = self._loader.region_of_interest(frame_id, frame)
-        typical_size = float(np.median(sizes_in_video))
-        return crop_around_motion(image, pseudo_label, watched, typical_size, np.random.default_rng(frame_id))
+        return image, self._loader.region_of_interest(frame_id, frame)
 
     def _frame(self, crop: Crop, outlines: Outlines) -> LabelledImage:
         scale = self._loader.segmenter.inputs().side_px / crop.frame_side_px

@@ -10,6 +10,7 @@ With SAM 2's labels, the first frames get a further round, and from then on the 
 
 import math
 from collections.abc import Callable, Iterator, Sequence
+from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain, islice
@@ -28,6 +29,7 @@ from gwm.training.instance_check import calibrate_head
 from gwm.training.instance_labels import InstanceLabeller, Labels, prefers_sam
 from gwm.training.log import Event
 from gwm.training.ranks import Ranks, gathered, summed
+from gwm.training.tile_check import MIN_J_GAIN, gain_of_tiles
 from gwm_model.cores import in_lists
 from gwm_model.detector.augmentation import VARIED_POSES, composite, scaled_composite
 from gwm_model.detector.inference import detect_in_frame
@@ -48,6 +50,7 @@ from gwm_model.detector.training import (
 )
 from gwm_model.devices.plan import plan_for
 from gwm_model.images import anchor_positions, tile_zoom
+from gwm_model.inference.object_finder import default_finder
 from gwm_model.networks.heads import joined
 from gwm_model.networks.precision import inference_precision
 from gwm_model.postprocessing.sam import Sam
@@ -203,10 +206,21 @@ class InstanceTraining:
         labels = label_frames(frame_ids)
         if len(sizes_of(labels.frames)):
             record = calibrate_head(self._trainer.head, self._extractor, labels, loader, self._record)
+            record = replace(record, mask_gain_of_tiles=self._check_tiles(labeller, frame_ids))
         else:
             self._tell({"said": NOT_CALIBRATED})
             record = replace(self._record, ap50=None, frames=())
         record.write(self._config.output)
+
+    def _check_tiles(self, labeller: InstanceLabeller, frame_ids: Sequence[int]) -> float | None:
+        """Records in the head whether its tiles improve the masks of held-out frames; returns their gain in J."""
+        head = self._trainer.head
+        if head.settings.calibration.tiles == 1 or not (frames := labeller.moving_frames(frame_ids)):
+            return None
+        finder = default_finder(deepcopy(self._loader.segmenter).eval(), self._config.precision)
+        gain = gain_of_tiles(finder, frames)
+        head.settings = head.settings.calibrated(tiles_improve_mask=gain >= MIN_J_GAIN)
+        return round(gain, 4)
 
     def _set_up_trainer(self, ranks: Ranks) -> None:
         """Sets up the head and its trainer, and restores both from the newest checkpoint."""

@@ -52,7 +52,9 @@ def head_views(view: HeadView, **calibration: float) -> HeadViews:
     return HeadViews(settings=HeadSettings().calibrated(**calibration), whole=view)
 
 
-def predicted(objects: np.ndarray, whole: HeadView, tiles: int = 1, **options: float) -> Prediction:
+def predicted(
+    objects: np.ndarray, whole: HeadView, tiles: int = 1, *, is_for_mask: bool = True, **options: float
+) -> Prediction:
     """The prediction of a model with an empty foreground, whose head sees each tile perfectly."""
     nothing = torch.zeros(GRID)
     output = NetworkOutput(
@@ -65,7 +67,7 @@ def predicted(objects: np.ndarray, whole: HeadView, tiles: int = 1, **options: f
     )
     if tiles > 1:
         closer = perfect_cells(objects, grid=scaled_size(GRID, tile_zoom(tiles), 2))
-        output = with_tiled_view(output, closer, tiles)
+        output = with_tiled_view(output, closer, tiles, is_for_mask=is_for_mask)
     return postprocess(output, SIZE, COLOURS[objects], RefineConfig(), **options)
 
 
@@ -141,6 +143,13 @@ def test_what_only_tiles_find_joins_the_mask_and_the_object_score() -> None:
     assert np.array_equal(found.mask, found.probability > 0.5)
     assert found.object_score == 1
     assert predicted(0 * objects, perfect_cells(0 * objects), tiles=2).object_score == pytest.approx(0.4)
+
+
+def test_tiles_that_do_not_improve_the_mask_give_only_objects() -> None:
+    objects = scene((640, 360, 25, 25), (150, 600, 22, 22))
+    found = predicted(objects, perfect_cells(objects, (0, 0)), tiles=2, is_for_mask=False)
+    assert_same_objects(found, objects, 0.75)
+    assert not found.mask.any()
 
 
 def test_tiles_add_no_large_object_to_the_mask() -> None:

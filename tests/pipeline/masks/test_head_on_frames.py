@@ -19,7 +19,6 @@ from gwm.extras.demo.scenes import write_video
 from gwm.extras.render.write_overlay import draw_mask
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import MaskRow, mask_rows
-from gwm.formats.model import Model
 from gwm.formats.objects import with_objects
 from gwm.formats.record import read_record
 from gwm.inputs.kinds import Source
@@ -27,10 +26,12 @@ from gwm.masks import load_chunk
 from gwm.masks import mask_rows as rows_of_masks
 from gwm.media.frames import probed_frames
 from gwm.resume.verify import verify
-from gwm_model import Prediction, save_segmenter
+from gwm_model import Prediction, load_object_finder, save_segmenter
 from gwm_model.detector.decoding.merging import HeadViews
 from gwm_model.detector.interface import DecodingRequest
 from gwm_model.detector.objects import Instance
+from gwm_model.detector.settings import Calibration
+from gwm_model.networks.segmenter import Segmenter
 from tests.helpers.street import street
 from tests.helpers.tiny_segmenter import tiny_segmenter
 
@@ -211,7 +212,7 @@ def test_a_crowd_is_tracked_and_drawn_and_every_run_says_that_it_reached_the_lim
 def test_small_objects_get_tiles_unless_a_number_is_given(
     segment: Segment, model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any
 ) -> None:
-    monkeypatch.setattr(Model, "default_tiles", 2)
+    monkeypatch.setattr(Segmenter, "calibration", Calibration(tiles=2))
     config = SegmentConfig(
         images=f"{tmp_path}/in", output=f"{tmp_path}/out", model=str(model), write_objects=True
     )
@@ -220,16 +221,33 @@ def test_small_objects_get_tiles_unless_a_number_is_given(
     assert (of_plain_masks.config.tiles, of_plain_masks.values["frames_as_stills"]) == (2, True)
     segment("decode.stride=8")
     assert "its default is tiles=2" in capsys.readouterr().err
-    monkeypatch.setattr(Model, "default_tiles", 1)
+    monkeypatch.setattr(Segmenter, "calibration", Calibration())
     segment("decode.stride=8")
     assert read_record(config.output).number("tiles") == 2
+
+
+@pytest.mark.usefixtures("segment")
+def test_tiles_that_do_not_improve_the_mask_are_left_to_objects_unless_they_are_asked_for(
+    model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Segmenter, "calibration", Calibration(tiles=2, tiles_improve_mask=False))
+    config = SegmentConfig(images=f"{tmp_path}/in", output=f"{tmp_path}/out", model=str(model))
+    of_plain_masks = plan_segment(config).job
+    assert of_plain_masks.config.tiles == 1
+    assert "frames_as_stills" not in of_plain_masks.values
+    assert plan_segment(replace(config, write_objects=True)).job.config.tiles == 2
+    finder = load_object_finder(model)
+    image = np.zeros((*SIZE, 3), np.uint8)
+    for with_instances in (True, False):
+        (output,) = finder.with_options(with_instances=with_instances).predict([image])
+        assert (output.tiles, output.adds_small_objects) == (2, not with_instances)
 
 
 @pytest.mark.parametrize("name", ["model.onnx", "model.pt2"])
 def test_a_graph_of_a_model_that_needs_tiles_is_exported_only_on_request(
     name: str, model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any
 ) -> None:
-    monkeypatch.setattr(Model, "default_tiles", 2)
+    monkeypatch.setattr(Segmenter, "calibration", Calibration(tiles=2))
     monkeypatch.setattr("gwm.commands.export.resolve_name", lambda _: lambda *_: b"graph")
     command = ["export", str(model), str(graph := tmp_path / name)]
     for options, message in (([], "add tiles=1"), (["tiles=2"], "tiles must be 1")):

@@ -67,7 +67,11 @@ def check_inputs(config: EvaluateConfig) -> None:
 
 
 def evaluation_job(
-    config: EvaluateConfig, images: Iterable[Source], sequences: Iterable[str] = ()
+    config: EvaluateConfig,
+    images: Iterable[Source],
+    sequences: Iterable[str] = (),
+    *,
+    with_objects: bool = False,
 ) -> Job[EvaluateConfig]:
     """Resolves the evaluation job, with its model if it scores one. `images` are the files that the model will read.
 
@@ -80,7 +84,7 @@ def evaluation_job(
         model = Model.open(folder, config.input_scales)
         check_finder(config, merges=lambda: model is not None and model.needs_anchors)
         refine = replace(config.refine, method=refinement_for(folder, config.refine).method)
-        tiles = config.tiles or model.default_tiles
+        tiles = config.tiles or model.predictor.calibration.default_tiles(with_objects=with_objects)
         if tiles > (config.tiles or 1):
             say(f"gwm: this model has learned small objects, so it is scored with tiles={tiles}.")
         config = replace(config, model=folder, refine=refine, tiles=tiles)

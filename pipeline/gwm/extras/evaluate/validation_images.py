@@ -121,8 +121,11 @@ class ValidationImages:
         return replace(self, planned=new_frames(self.planned, examples, data))
 
     def _compare_with(self, trained: Segmenter) -> Validated:
+        with_objects = isinstance(self.truth, ObjectTruth)
         finders = {
-            name: ObjectFinder(segmenter=segmenter, tiles=segmenter.default_tiles)
+            name: ObjectFinder(
+                segmenter=segmenter, tiles=segmenter.calibration.default_tiles(with_objects=with_objects)
+            )
             for name, segmenter in (("builtin", self.builtin), ("trained", trained))
         }
         if isinstance(self.truth, ObjectTruth):

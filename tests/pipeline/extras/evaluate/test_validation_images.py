@@ -13,9 +13,9 @@ from gwm.extras.evaluate.evaluate import evaluate
 from gwm.extras.evaluate.layouts import LAYOUTS
 from gwm.extras.evaluate.objects.scores import ComparedImage
 from gwm.extras.evaluate.validation_images import ValidationImages, _average_precision, _Detections
-from gwm.formats.model import Model
 from gwm_model import ObjectFinder, Segmenter, save_segmenter
 from gwm_model.detector.metrics import ap50
+from gwm_model.detector.settings import Calibration
 from tests.helpers.stages import moving_texture
 from tests.helpers.tiny_segmenter import tiny_segmenter
 
@@ -85,9 +85,11 @@ def test_ground_truth_without_a_frame_to_score_is_refused(segmenter: Segmenter, 
 
 
 @pytest.mark.usefixtures("without_ray")
-@pytest.mark.parametrize("dataset", ["images", "fbms59"])
-def test_a_model_that_needs_tiles_is_scored_with_them(
-    dataset: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("dataset", "improves_mask"), [("images", True), ("fbms59", True), ("images", False)]
+)
+def test_a_model_is_scored_with_its_tiles_if_they_improve_its_masks(
+    dataset: str, improves_mask: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tiled = []
     predict_tiled = ObjectFinder._predict_tiled
@@ -97,17 +99,16 @@ def test_a_model_that_needs_tiles_is_scored_with_them(
         return predict_tiled(finder, images, *others)
 
     monkeypatch.setattr(ObjectFinder, "_predict_tiled", counted)
-    monkeypatch.setattr(Model, "default_tiles", 2)
-    monkeypatch.setattr(Segmenter, "default_tiles", 2)
+    monkeypatch.setattr(Segmenter, "calibration", Calibration(tiles=2, tiles_improve_mask=improves_mask))
     monkeypatch.setattr(validation_images, "builtin_segmenter", lambda: segmenter)
     segmenter = tiny_segmenter().eval()
     save_segmenter(segmenter, tmp_path / "model")
     write_truth(data := tmp_path / "data", dataset)
     places = {"data": str(data), "output": str(tmp_path / "scores"), "model": str(tmp_path / "model")}
     summary = evaluate(EvaluateConfig(dataset=dataset, report=ReportConfig(num_samples=0), **places))
-    assert tiled == [2] * summary["frames"]
+    assert tiled == [2] * summary["frames"] * improves_mask
     scores = ValidationImages.open(str(data)).score(segmenter).scores
-    assert tiled == [2] * 3 * summary["frames"]
+    assert tiled == [2] * 3 * summary["frames"] * improves_mask
     assert scores["trained"] == round(summary["j_mean"], 4)
 
 

@@ -57,7 +57,7 @@ def evaluate_objects(config: EvaluateConfig, truth: ObjectTruth) -> dict[str, An
     else:
         truth, paired = _paired(truth, predictions)
     num_skipped = count_skipped(num_labelled - len(truth.images), truth.counts.total(), config.masks)
-    job = evaluation_job(config, (image_at(each.url) for each in truth.images))
+    job = evaluation_job(config, (image_at(each.url) for each in truth.images), with_objects=True)
     truth, are_new = new_objects(truth, example_images(job.config), config.data, paired.pictures)
     places = [*compress(paired.places, are_new)]
     num_images = len(truth.images)
