@@ -1,7 +1,8 @@
 """Inference on videos: the network sees only keyframes. Optical flow carries their masks to the other frames.
 
 1. `FrameMotion.of` chooses keyframes from the pixels alone, so that they show all that the other frames show.
-2. `predict_keyframes` runs the network on these, and on further frames wherever their masks disagree.
+2. `predict_keyframes` runs the network on these, and on further frames wherever their masks disagree, shrink
+   while they are carried, or are undecided.
 3. `carried_outputs` carries the network's probabilities to the frames between, and fits them to those frames' edges.
    Where the fitted masks of two frames are nearly the same, it only carries these.
 
@@ -25,10 +26,12 @@ from gwm_model.inference.postprocess import refined_probability
 from gwm_model.inference.predictor import VideoPredictor
 from gwm_model.inference.video_decision import VideoDecision
 from gwm_model.postprocessing import colour_cut
-from gwm_model.postprocessing.carrying import FrameMotion, Probabilities, Span, gaps_between
+from gwm_model.postprocessing.carrying import SURE, FrameMotion, Probabilities, Span, gaps_between
 
 MIN_IOU = 0.65
 """The network sees the frame midway between two keyframes if their masks have a lower IoU there."""
+SURELY_EMPTY = 0.05
+"""A frame shows no object if no probability is higher. Between this and `SURE`, the network is undecided."""
 MIN_REFINED_IOU = 0.92
 """Refined masks with this IoU are carried as they are. Below it, refining the frames between gains a point of J."""
 
@@ -55,9 +58,18 @@ def predict_keyframes(
             probabilities[frame] = output.probability.numpy()
 
     predict(motion.keyframes)
-    for middles in motion.halve_until(motion.keyframes, lambda span: span.agrees(probabilities, MIN_IOU)):
+    for middles in motion.halve_until(motion.keyframes, partial(_can_be_carried, probabilities)):
         predict(middles)
     return dict(sorted(outputs.items()))
+
+
+def _can_be_carried(probabilities: Probabilities, span: Span) -> bool:
+    """Returns whether the network's probabilities at the ends of a span stand for the frames between them.
+
+    It finds a small or faint object in some frames only, so where it is undecided, it sees all in which anything moves.
+    """
+    is_undecided = any(SURELY_EMPTY < probabilities[end].max() <= SURE for end in span.ends)
+    return span.agrees(probabilities, MIN_IOU) and (not is_undecided or span.is_still())
 
 
 def carried_outputs(

@@ -14,7 +14,7 @@ from typing import Any
 import cv2
 import numpy as np
 import numpy.typing as npt
-from jaxtyping import Float, UInt8
+from jaxtyping import Bool, Float, UInt8
 
 from gwm_model.flow.shots import find_cuts
 from gwm_model.images import Image, InputSize, interpolate_map, resize_image
@@ -36,15 +36,21 @@ SMOOTHING_STEPS = 2
 NEIGHBOURS = np.ones((3, 3), np.uint8)
 SQUARE_PX = (5, 5)
 """Colour errors are averaged over squares of this size, which are a little smaller than a patch of the network."""
-MIN_TOLERANCE_LEVELS = 8
-"""The colour error (0 to 255) that a plain square may have. Flow is never exact, so a square's contrast is added."""
+NOISE_FACTOR = 3.0
+"""A plain square may have this many times the colour error of the whole frame, which is the footage's noise."""
+PLAIN_TOLERANCE_LEVELS = (1.0, 8.0)
+"""The limits of that tolerance, in levels from 0 to 255. Flow is never exact, so a carried square adds its contrast."""
 MAX_TOLERANCE_LEVELS = 30
 """The limit of that sum. The smallest pasted objects that the network found on textures had errors of 38 or more."""
+BRIGHT_LEVEL = 64
+"""In a frame whose mean is darker than this, all contrasts are lower, and that limit falls in proportion."""
 QUARTER_WEIGHT_LEVELS = 12.0
 """A carried probability counts a quarter where the carried colour differs by this much from the frame's. Beyond that,
 its weight falls so fast that an object that has just left is not carried on from the nearer keyframe."""
 SURE = 0.8
 """A component of a mask is surely an object if its probability exceeds this somewhere."""
+MIN_KEPT_SHARE = 0.5
+"""The share of its area that such an object must keep in every frame to which it is carried."""
 MIN_OBJECT_IOU = 0.5
 """The IoU that two masks must have in each such object, because a small one hardly counts beside a large one."""
 LOST_ERROR_LEVELS = 8
@@ -131,6 +137,7 @@ class Span:
     def __init__(self, motion: FrameMotion, first: int, last: int) -> None:
         self.frames = range(first + 1, last)
         self._middle = (first + last) // 2
+        self.ends = first, last
         self._pictures = motion.pictures
         self._flows_to = {
             first: _chained(motion, range(first, last)),
@@ -138,17 +145,26 @@ class Span:
         }
 
     def is_explained(self) -> bool:
-        """Returns whether every part of every frame is seen at one end or the other."""
-        likeliest_first = sorted(self.frames, key=lambda frame: abs(frame - self._middle))
-        return all(map(self._explains, likeliest_first))
+        """Returns whether every part of every frame is seen at one end or the other, where the flow leads."""
+        for frame in sorted(self.frames, key=lambda frame: abs(frame - self._middle)):  # the likeliest first
+            carried = [self._carried_picture(end, frame) for end in self.ends]
+            if not _shows_nothing_new(self._pictures[frame], carried, are_carried=True):
+                return False
+        return True
+
+    def is_still(self) -> bool:
+        """Returns whether nothing moves, so that both ends show what the frames between them show."""
+        return all(
+            _shows_nothing_new(self._pictures[frame], [self._pictures[end]], are_carried=False)
+            for frame in self.frames
+            for end in self.ends
+        )
 
     def agrees(self, probabilities: Probabilities, min_iou: float) -> bool:
-        """Returns whether the ends' masks have this IoU in the middle frame, lose little, and share sure objects."""
+        """Returns whether the ends' masks have this IoU in the middle frame, lose little, and keep sure objects."""
         size_px = self._pictures[self._middle].shape[:2]
-        first, last = (
-            _warped(interpolate_map(probabilities[end], size_px), flows[self._middle])
-            for end, flows in self._flows_to.items()
-        )
+        of_ends = {end: interpolate_map(probabilities[end], size_px) for end in self.ends}
+        first, last = (_warped(of_ends[end], self._flows_to[end][self._middle]) for end in self.ends)
         if iou(first > 0.5, last > 0.5) < min_iou:
             return False
         in_both = np.minimum(first, last) > 0.5
@@ -158,8 +174,9 @@ class Span:
         is_lost = in_either & ~in_both & (least_error > LOST_ERROR_LEVELS)
         if is_lost.sum() > MAX_LOST_SHARE * in_either.sum():
             return False
-        sure_objects = [part for part in separate_objects(in_either) if highest[part].max() > SURE]
-        return all(in_both[part].mean() >= MIN_OBJECT_IOU for part in sure_objects)
+        if any(in_both[part].mean() < MIN_OBJECT_IOU for part in _sure_objects(highest)):
+            return False
+        return all(self._keeps(end, part) for end in self.ends for part in _sure_objects(of_ends[end]))
 
     def carried(self, probabilities: Probabilities, frame: int) -> Float[np.ndarray, "H W"]:
         """Returns a frame's probability: a mean of those of both ends, which must have the same size.
@@ -175,28 +192,43 @@ class Span:
         share = cv2.resize(weights[0] / (weights[0] + weights[1]), carried[0].shape[::-1])
         return np.asarray(share * carried[0] + (1 - share) * carried[1], np.float32)
 
+    def _keeps(self, end: int, part: Bool[np.ndarray, "h w"]) -> bool:
+        """Returns whether a part of an end's mask neither shrinks nor vanishes, as it does where the flow loses it."""
+        min_area = MIN_KEPT_SHARE * np.count_nonzero(part)
+        carried = (_warped(part.view(np.uint8), flow) for flow in self._flows_to[end].values())
+        return all(np.count_nonzero(each) >= min_area for each in carried)
+
+    def _carried_picture(self, end: int, frame: int) -> Image:
+        return _warped(self._pictures[end], self._flows_to[end][frame])
+
     def _colour_error(self, end: int, frame: int) -> Float[np.ndarray, "h w"]:
         """Returns how much a frame's colours differ from those that are carried there from one end, in levels."""
-        carried = _warped(self._pictures[end], self._flows_to[end][frame])
-        difference = cv2.absdiff(carried, self._pictures[frame])
+        difference = cv2.absdiff(self._carried_picture(end, frame), self._pictures[frame])
         return np.asarray(cv2.blur(difference.astype(np.float32) @ MEAN_OF_CHANNELS, NEIGHBOURS.shape))
 
-    def _explains(self, frame: int) -> bool:
-        """Returns whether each square of a frame has the colours of the ends; each pixel may come from either."""
-        picture = self._pictures[frame]
-        errors = []
-        contrasts = []
-        for end, flows in self._flows_to.items():
-            carried = _warped(self._pictures[end], flows[frame])
-            # Any colour within the range of a pixel's neighbours is right, so that a shift by one pixel is no error.
-            lowest = cv2.erode(carried, NEIGHBOURS)
-            highest = cv2.dilate(carried, NEIGHBOURS)
-            errors.append(_largest_channel(cv2.absdiff(picture, cv2.min(cv2.max(picture, lowest), highest))))
-            contrasts.append(_largest_channel(highest - lowest))
-        error = cv2.blur(np.minimum(*errors), SQUARE_PX)
-        contrast = cv2.blur(np.maximum(*contrasts), SQUARE_PX).astype(np.int16)
-        tolerance = np.minimum(MIN_TOLERANCE_LEVELS + contrast, MAX_TOLERANCE_LEVELS)
-        return bool((error <= tolerance).all())
+
+def _shows_nothing_new(picture: Image, others: Sequence[Image], *, are_carried: bool) -> bool:
+    """Returns whether each square of a picture has the colours of some others; each pixel may come from any."""
+    errors = []
+    contrasts = []
+    for other in others:
+        # Any colour within the range of a pixel's neighbours is right, so that a shift by one pixel is no error.
+        lowest = cv2.erode(other, NEIGHBOURS)
+        highest = cv2.dilate(other, NEIGHBOURS)
+        errors.append(_largest_channel(cv2.absdiff(picture, cv2.min(cv2.max(picture, lowest), highest))))
+        contrasts.append(_largest_channel(highest - lowest))
+    error = cv2.boxFilter(reduce(np.minimum, errors), cv2.CV_32F, SQUARE_PX)
+    noise = min(cv2.norm(picture, other, cv2.NORM_L1) for other in others) / picture.size
+    tolerance: Any = float(np.clip(NOISE_FACTOR * noise, *PLAIN_TOLERANCE_LEVELS))
+    if are_carried:
+        contrast = cv2.boxFilter(reduce(np.maximum, contrasts), cv2.CV_32F, SQUARE_PX)
+        light = min(1.0, cv2.norm(picture, cv2.NORM_L1) / picture.size / BRIGHT_LEVEL)
+        tolerance = np.minimum(tolerance + contrast, max(tolerance, light * MAX_TOLERANCE_LEVELS))
+    return bool((error <= tolerance).all())
+
+
+def _sure_objects(probability: Float[np.ndarray, "h w"]) -> list[Bool[np.ndarray, "h w"]]:
+    return [part for part in separate_objects(probability > 0.5) if probability[part].max() > SURE]
 
 
 def _flow_size(height_px: int, width_px: int) -> tuple[int, int]:

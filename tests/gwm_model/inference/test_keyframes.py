@@ -13,12 +13,15 @@ from gwm_model.config import RefineConfig
 from gwm_model.detector.interface import NetworkOutput
 from gwm_model.images import InputSize, digest_of
 from gwm_model.inference.keyframes import MIN_IOU, carried_outputs, predict_keyframes
+from gwm_model.inference.object_finder import default_finder
 from gwm_model.inference.postprocess import Prediction, postprocess
 from gwm_model.inference.predictor import VideoPredictor
 from gwm_model.inference.video import predict_video
+from gwm_model.networks.segmenter import general_segmenter
 from gwm_model.postprocessing import carrying
 from gwm_model.postprocessing.carrying import MAX_GAP_FRAMES, FrameMotion, Span
 from gwm_model.postprocessing.components import iou
+from tests.helpers import small_things
 
 SIZE_PX = (126, 224)
 NUM_FRAMES = MAX_GAP_FRAMES + 1
@@ -36,11 +39,12 @@ class RedThings(VideoPredictor):
     """Its object score is the mean brightness."""
 
     seen: list[np.ndarray] = field(default_factory=list)
+    highest: float = 1.0
     inputs = InputSize(SIZE_PX, 1)
 
     def predict(self, images: Sequence[Any], *_: Any, **__: Any) -> list[NetworkOutput]:
         self.seen.extend(images)
-        maps = [torch.from_numpy(is_red(image)).float() for image in images]
+        maps = [self.highest * torch.from_numpy(is_red(image)).float() for image in images]
         return [
             NetworkOutput(each[None], None, each, object_score=torch.tensor(image.mean() / 255))
             for each, image in zip(maps, images, strict=True)
@@ -135,6 +139,54 @@ def test_a_brief_object_is_found_in_dim_footage() -> None:
     cv2.circle(frames[5], (160, 40), 5, RED, -1)
     predictions, _ = segment(frames // 5)
     assert predictions[5].mask[40, 160]
+
+
+@pytest.mark.parametrize("light", [1, 0.1])
+def test_a_thin_faint_visitor_on_a_plain_background_makes_a_keyframe(light: float) -> None:
+    frames = np.full((NUM_FRAMES, *SIZE_PX, 3), 180, np.uint8)
+    cv2.line(frames[8], (100, 60), (112, 60), (150, 150, 150) if light == 1 else (80, 80, 80))
+    assert 8 in motion_of((frames * light).astype(np.uint8)).keyframes
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_noise_alone_makes_no_keyframe(seed: int) -> None:
+    frames = np.random.default_rng(seed).normal(20, 3, (NUM_FRAMES, *SIZE_PX, 3)).round().astype(np.uint8)
+    motion = motion_of(frames)
+    assert motion.keyframes == [0, 16]
+    assert Span(motion, 0, 16).is_still()
+
+
+def test_a_mask_that_vanishes_while_it_is_carried_sends_its_frame_to_the_network() -> None:
+    """The flow of the middle frame leads past the object of both ends."""
+    pictures = np.full((3, *SIZE_PX, 3), 100, np.uint8)
+    probability = np.zeros(SIZE_PX, np.float32)
+    probability[50:60, 5:15] = 1
+    for shift_px, agrees in ((0, True), (20, False)):
+        flow = np.full((*SIZE_PX, 2), shift_px, np.float32)
+        motion = FrameMotion(list(pictures), {(1, 0): flow, (1, 2): flow}, keyframes=[0, 2])
+        assert Span(motion, 0, 2).agrees({0: probability, 2: probability}, MIN_IOU) == agrees
+
+
+@pytest.mark.parametrize(("moves", "num_seen"), [(True, NUM_FRAMES), (False, 2)])
+def test_an_undecided_network_sees_every_frame_in_which_anything_moves(moves: bool, num_seen: int) -> None:
+    frames = np.full((NUM_FRAMES, *SIZE_PX, 3), 100, np.uint8)
+    for time, frame in enumerate(frames):
+        cv2.circle(frame, (60 + 3 * time * moves, 63), 20, RED, -1)
+    network = RedThings(highest=0.4)
+    assert len(predict_keyframes(network, motion_of(frames), list(frames))) == num_seen
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("scene", small_things.SCENES[::3], ids=str)
+def test_the_real_network_finds_a_small_thing_as_often_as_with_every_frame(scene: small_things.Scene) -> None:
+    frames, truths = small_things.film(scene, seed=1)
+    video = torch.from_numpy(frames).permute(0, 3, 1, 2)
+    finder = default_finder(general_segmenter())
+    by_default, with_every_frame = (
+        small_things.num_found(finder.find_in_video(video, every_frame=every).numpy(), truths)
+        for every in (False, True)
+    )
+    assert by_default >= 0.9 * with_every_frame
 
 
 def test_the_network_sees_more_frames_where_its_masks_disagree() -> None:
