@@ -11,6 +11,7 @@ from typing import NamedTuple
 import numpy as np
 from jaxtyping import Bool
 
+from gwm_model.detector.interface import ModelOutput
 from gwm_model.images import Image, as_pixels
 from gwm_model.inference.object_finder import ObjectFinder
 from gwm_model.inference.postprocess import postprocess
@@ -41,6 +42,7 @@ def _j(finder: ObjectFinder, frame: MovingFrame) -> float:
     """Segments a frame as a job would, which takes it for a still image if there are tiles or no anchor frames."""
     image = finder.downscaler(frame.image)
     within = [frame.within]
+    output: ModelOutput
     if finder.tiles > 1 or finder.needs_anchors:
         (output,) = finder.predict([image], within=within)
     else:
