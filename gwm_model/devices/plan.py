@@ -25,6 +25,8 @@ class DevicePlan:
     """Whether the network sees every frame of a video, and not only keyframes."""
     flow_updates: int | Literal["auto"]
     """The number of RAFT's updates; `auto` updates each part of a frame until it has settled."""
+    channel_multiple: int
+    """RAFT's updates pad their channels with zeros to a multiple of this."""
 
 
 ON_CPU = DevicePlan(
@@ -33,6 +35,7 @@ ON_CPU = DevicePlan(
     precisions=("int8", "bfloat16", "float32"),
     sees_every_frame=False,
     flow_updates="auto",
+    channel_multiple=1,
 )
 ON_GPU = DevicePlan(
     batch_images=128,
@@ -40,6 +43,7 @@ ON_GPU = DevicePlan(
     precisions=("bfloat16", "float16", "float32"),
     sees_every_frame=True,  # the flow that carries masks would take a core far longer than the network takes a GPU
     flow_updates=12,  # to choose the unsettled cells, the host would wait for the GPU in every update
+    channel_multiple=8,  # tensor cores take eight channels of 16 bits at once
 )
 
 

@@ -57,6 +57,11 @@ class FlowEstimator:
         """The most pairs of frames that are estimated at once; 1 for a method without batches."""
         return getattr(self._pair_flow, "pairs_per_batch", 1)
 
+    @property
+    def device(self) -> torch.device:
+        """The device that computes the flow. With frames that lie there, RAFT never waits for it."""
+        return getattr(self._pair_flow, "device", torch.device("cpu"))
+
     def __call__(
         self,
         frames: UInt8[Tensor, "T 3 H W"],
@@ -79,7 +84,7 @@ class FlowEstimator:
             raise ValueError("a gap of 0 frames has no flow")
         own = range(start, stop) if only is None else only
         size = (len(own), 2, *frames.shape[-2:])
-        flows = {gap: torch.full(size, torch.nan, device=frames.device) for gap in gaps}
+        flows = {gap: torch.full(size, torch.nan, device=self.device) for gap in gaps}
         wanted = [(gap, row, t) for gap in flows for row, t in enumerate(own) if 0 <= t + gap < len(frames)]
         pairs = [(t, t + gap) for gap, _, t in wanted]
         estimated = zip(wanted, self._pair_flow(frames, pairs), strict=True)
@@ -87,7 +92,7 @@ class FlowEstimator:
             flows[gap][row] = flow
             if self.on_progress is not None:
                 self.on_progress(number / len(pairs))
-        return flows
+        return {gap: flow.to(frames.device) for gap, flow in flows.items()}
 
 
 class DisFlow:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from copy import deepcopy
 from typing import Any, Literal, TypeVar
 
+import numpy as np
 import torch
 from jaxtyping import Float, UInt8
 from torch import Tensor, nn
@@ -16,8 +17,10 @@ from torch.nn import functional as F
 from torch.nn.utils import fuse_conv_bn_eval
 
 from gwm_model.config import Precision, unless_auto
+from gwm_model.devices.plan import plan_for
+from gwm_model.devices.transfer import upload_numbers
 from gwm_model.errors import lacks_gpu_memory
-from gwm_model.flow.raft_updates import Cells, UpdateBlock, as_rows
+from gwm_model.flow.raft_updates import Cells, SettlingCells, UpdateBlock, as_rows
 from gwm_model.flow.raft_weights import weights_sha256
 from gwm_model.networks.precision import autocast, precision_on
 
@@ -76,7 +79,7 @@ class Raft:
         if torch.device(device).type == "cpu":
             self.feature_encoder = CpuEncoder(self.feature_encoder)
             self.context_encoder = CpuEncoder(self.context_encoder)
-        self.update_block = UpdateBlock(self.network)
+        self.update_block = UpdateBlock(self.network, plan_for(device).channel_multiple)
         self.iterations = iterations
         self.device = torch.device(device)
         self.precision: Precision = precision_on(device, precision)
@@ -139,7 +142,7 @@ class Raft:
         margin = (0, _padded(width) - width, 0, _padded(height) - height)
 
         def encoded(batch: list[int]) -> Tensor:
-            images = frames[batch].to(self.device).float() / 127.5 - 1
+            images = torch.stack([frames[index] for index in batch]).to(self.device).float() / 127.5 - 1
             with autocast(self.device, self.precision):
                 maps: Tensor = encoder(F.pad(images, margin, mode="replicate"))
             return maps
@@ -162,10 +165,15 @@ class Raft:
             shares = self.update_block.context_shares(F.relu(context[:, num_hidden:]))
             pyramid = _correlation_pyramid(first.float(), second.float(), network.corr_block.num_levels)
         windows = _windows(pyramid, network.corr_block.radius)
-        columns_and_rows = torch.meshgrid(torch.arange(width), torch.arange(height), indexing="xy")
-        places = torch.stack(columns_and_rows, -1).view(-1, 2).repeat(num_pairs, 1).float().to(self.device)
+        columns, rows = (torch.arange(side, device=self.device) for side in (width, height))
+        places = (
+            torch.stack(torch.meshgrid(columns, rows, indexing="xy"), -1)
+            .view(-1, 2)
+            .repeat(num_pairs, 1)
+            .float()
+        )
         flow = torch.zeros_like(places)
-        cells = Cells(num_pairs, height, width, self.device)
+        cells = (SettlingCells if self.iterations == "auto" else Cells)(num_pairs, height, width)
         for number in range(1, unless_auto(self.iterations, MAX_UPDATES) + 1):
             active = cells.active
             correlation = _looked_up(pyramid, windows, active, places[active] + flow[active])
@@ -174,7 +182,7 @@ class Raft:
                     cells, hidden[active], flow[active], correlation, shares
                 )
             flow[active] += step
-            if self.iterations == "auto" and number >= MIN_UPDATES:
+            if isinstance(cells, SettlingCells) and number >= MIN_UPDATES:
                 is_changing = STRIDE_PX * step.norm(dim=1) > SETTLED_STEP_PX
                 if not cells.activate_around(is_changing, REACH_CELLS):
                     break
@@ -233,12 +241,12 @@ def _windows(pyramid: Sequence[Tensor], radius: int) -> list[tuple[Tensor, Tenso
 
     torchvision's `index_pyramid` scales every cell of every window anew, which takes up to half of its time.
     """
-    near = torch.arange(-radius, radius + 1.0)
-    around = torch.stack(torch.meshgrid(near, near, indexing="ij"))
+    near = np.arange(-radius, radius + 1, dtype=np.float32)
+    around = upload_numbers(np.meshgrid(near, near, indexing="ij"), pyramid[0].device)
     windows = []
     for level, volume in enumerate(pyramid):
-        scale = 2 / (torch.tensor(volume.shape[:1:-1]).view(2, 1, 1) - 1)
-        windows.append(((scale / 2**level).to(volume.device), (around * scale - 1).to(volume.device)))
+        scale = 2 / (upload_numbers(volume.shape[:1:-1], volume.device).view(2, 1, 1) - 1)
+        windows.append((scale / 2**level, around * scale - 1))
     return windows
 
 

@@ -1,10 +1,11 @@
-"""RAFT's update block, computed only at the cells whose flow still changes.
+"""RAFT's update block, computed at all cells, or only at those whose flow still changes.
 
-Most of a frame settles within a few updates, while a small, fast object needs all twelve. Values are matrices with one
-row for each active cell. A cell is a pixel at 1/8 of the size.
+Most of a frame settles within a few updates, while a small, fast object needs all twelve. A CPU saves time by that, and
+a GPU does not. Values are matrices with one row for each active cell. A cell is a pixel at 1/8 of the size.
 """
 
 from collections.abc import Sequence
+from copy import deepcopy
 from typing import Any
 
 import torch
@@ -24,40 +25,50 @@ def as_rows(maps: Float[Tensor, "P C h w"]) -> Float[Tensor, "M C"]:
 
 
 class Cells:
-    """The cells of a batch of pairs, of which the active ones are updated. At first, all are active.
+    """The cells of a batch of pairs, all of which are updated."""
 
-    A convolution also reads the neighbours of an active cell. Inactive ones keep the input that they last gave it.
-    """
-
-    def __init__(self, num_pairs: int, height: int, width: int, device: torch.device):
+    def __init__(self, num_pairs: int, height: int, width: int):
         self.active: Int[Tensor, " N"] | slice = slice(None)
         """The rows of the active cells, among those of all cells."""
         self._shape = num_pairs, height, width
-        self._device = device
-        self._inputs: dict[nn.Conv2d, Tensor] = {}
-        """Each convolution's input at all cells, after one row of zeros that stands for its padding."""
 
     def as_maps(self, values: Float[Tensor, "M C"]) -> Float[Tensor, "P C h w"]:
         """Returns the values of all cells as a batch of maps, with channels last."""
         return values.reshape(*self._shape, -1).permute(0, 3, 1, 2)
 
-    def activate_around(self, is_changing: Bool[Tensor, " N"], reach: int) -> bool:
-        """Activates only the cells within `reach` of a changing one; returns whether there is any."""
-        marks = torch.zeros(self._shape, device=self._device)
-        marks.view(-1)[self.active] = is_changing.float()
-        is_near = F.max_pool2d(marks, 2 * reach + 1, stride=1, padding=reach)
-        self.active = is_near.flatten().nonzero()[:, 0]
-        return len(self.active) > 0
-
     def through(self, layers: nn.Module, values: Float[Tensor, "N C"]) -> Float[Tensor, "N D"]:
         """Applies a convolution, an activation, or a sequence of these, to the active cells."""
         if isinstance(layers, nn.Conv2d):
-            return self._convolved(layers, values)
+            num_padded = layers.in_channels - values.shape[1]
+            return self._convolved(layers, F.pad(values, (0, num_padded)) if num_padded else values)
         if not isinstance(layers, nn.Sequential):
             return torch.as_tensor(layers(values))
         for layer in layers:
             values = self.through(layer, values)
         return values
+
+    def _convolved(self, convolution: nn.Conv2d, values: Float[Tensor, "N C"]) -> Float[Tensor, "N D"]:
+        return as_rows(convolution(self.as_maps(values)))
+
+
+class SettlingCells(Cells):
+    """Cells of which only the active ones are updated. At first, all are active.
+
+    A convolution also reads the neighbours of an active cell. Inactive ones keep the input that they last gave it.
+    """
+
+    def __init__(self, num_pairs: int, height: int, width: int):
+        super().__init__(num_pairs, height, width)
+        self._inputs: dict[nn.Conv2d, Tensor] = {}
+        """Each convolution's input at all cells, after one row of zeros that stands for its padding."""
+
+    def activate_around(self, is_changing: Bool[Tensor, " N"], reach: int) -> bool:
+        """Activates only the cells within `reach` of a changing one; returns whether there is any."""
+        marks = torch.zeros(self._shape, device=is_changing.device)
+        marks.view(-1)[self.active] = is_changing.float()
+        is_near = F.max_pool2d(marks, 2 * reach + 1, stride=1, padding=reach)
+        self.active = is_near.flatten().nonzero()[:, 0]
+        return len(self.active) > 0
 
     def _convolved(self, convolution: nn.Conv2d, values: Float[Tensor, "N C"]) -> Float[Tensor, "N D"]:
         if isinstance(self.active, slice):
@@ -66,14 +77,15 @@ class Cells:
             self._inputs[convolution][1:][self.active] = values
         inputs = self._inputs[convolution]
         if len(values) > DENSE_SHARE * len(inputs):
-            return as_rows(convolution(self.as_maps(inputs[1:])))[self.active]
-        neighbourhoods = F.embedding(self._neighbours(*convolution.kernel_size), inputs)
+            return super()._convolved(convolution, inputs[1:])[self.active]
+        neighbourhoods = F.embedding(self._neighbours(convolution.kernel_size, values.device), inputs)
         weight = convolution.weight.permute(0, 2, 3, 1)
         return F.linear(neighbourhoods.flatten(1), weight.flatten(1), convolution.bias)
 
-    def _neighbours(self, height: int, width: int) -> Int[Tensor, "N i j"]:
+    def _neighbours(self, kernel_px: Sequence[int], device: torch.device) -> Int[Tensor, "N i j"]:
         """Returns the rows of a convolution's inputs that a kernel of this size covers at each active cell."""
-        numbers = torch.arange(1, torch.Size(self._shape).numel() + 1, device=self._device)
+        height, width = kernel_px
+        numbers = torch.arange(1, torch.Size(self._shape).numel() + 1, device=device)
         padded = F.pad(numbers.view(self._shape), (width // 2, width // 2, height // 2, height // 2))
         windows = padded.unfold(1, height, 1).unfold(2, width, 1)
         return windows.flatten(0, 2)[self.active]
@@ -82,14 +94,16 @@ class Cells:
 class UpdateBlock:
     """Torchvision's update block of RAFT, for the active cells."""
 
-    def __init__(self, network: Any):
+    def __init__(self, network: Any, channel_multiple: int):
+        """Its convolutions get further channels of zeros, up to a multiple of `channel_multiple`."""
         block = network.update_block
-        self._encoder: Any = block.motion_encoder
-        self._flow_head = nn.Sequential(block.flow_head.conv1, nn.ReLU(inplace=True), block.flow_head.conv2)
+        self._encoder: Any = _aligned(block.motion_encoder, channel_multiple)
+        flow_head = nn.Sequential(block.flow_head.conv1, nn.ReLU(inplace=True), block.flow_head.conv2)
+        self._flow_head = _aligned(flow_head, channel_multiple)
         num_context = network.context_encoder.output_dim - block.hidden_state_size
         # raft_large has a horizontal and a vertical GRU, and raft_small only one.
         self._units = [
-            _RecurrentUnit(unit, block.hidden_state_size, num_context)
+            _RecurrentUnit(unit, block.hidden_state_size, num_context, channel_multiple)
             for unit in block.recurrent_block.children()
         ]
 
@@ -111,10 +125,10 @@ class UpdateBlock:
         of_correlation = cells.through(encoder.convcorr2, cells.through(encoder.convcorr1, correlation))
         of_flow = cells.through(encoder.convflow2, cells.through(encoder.convflow1, flow))
         of_both = cells.through(encoder.conv, torch.cat([of_correlation, of_flow], 1))
-        motion = torch.cat([of_both, flow.to(of_both.dtype)], 1)
+        motion = torch.cat([of_both[:, : encoder.out_channels - 2], flow.to(of_both.dtype)], 1)
         for unit, of_unit in zip(self._units, shares, strict=True):
             hidden = unit(cells, hidden, motion, of_unit)
-        return hidden, cells.through(self._flow_head, hidden).float()
+        return hidden, cells.through(self._flow_head, hidden)[:, :2].float()
 
 
 class _RecurrentUnit:
@@ -124,9 +138,11 @@ class _RecurrentUnit:
     every update: a third of raft_large's gates is computed once. The two gates share one convolution.
     """
 
-    def __init__(self, unit: Any, num_hidden: int, num_context: int):
-        self._gates_context, self._gates = _split([unit.convz, unit.convr], num_hidden, num_context)
-        self._candidate_context, self._candidate = _split([unit.convq], num_hidden, num_context)
+    def __init__(self, unit: Any, num_hidden: int, num_context: int, channel_multiple: int):
+        self._gates_context, gates = _split([unit.convz, unit.convr], num_hidden, num_context)
+        self._candidate_context, candidate = _split([unit.convq], num_hidden, num_context)
+        self._gates = _aligned(gates, channel_multiple)
+        self._candidate = _aligned(candidate, channel_multiple)
 
     def context_shares(self, context: Float[Tensor, "P D h w"]) -> Shares:
         """Convolves the context features; returns their terms in the GRU's gates and candidate state, with biases."""
@@ -152,6 +168,18 @@ def _split(convolutions: Sequence[Any], num_hidden: int, num_context: int) -> tu
     first_motion = num_hidden + num_context
     others = torch.cat([weight[:, :num_hidden], weight[:, first_motion:]], dim=1)
     return _convolution(weight[:, num_hidden:first_motion], bias), _convolution(others, None)
+
+
+def _aligned(layers: nn.Module, multiple: int) -> nn.Module:
+    """Returns layers whose convolutions have further inputs and outputs of zeros, up to a multiple of channels."""
+    if isinstance(layers, nn.Conv2d):
+        more_inputs, more_outputs = -layers.in_channels % multiple, -layers.out_channels % multiple
+        weight = F.pad(layers.weight, (0, 0, 0, 0, 0, more_inputs, 0, more_outputs))
+        return _convolution(weight, None if layers.bias is None else F.pad(layers.bias, (0, more_outputs)))
+    aligned = deepcopy(layers)
+    for name, layer in layers.named_children():
+        aligned.add_module(name, _aligned(layer, multiple))
+    return aligned
 
 
 def _convolution(weight: Tensor, bias: Tensor | None) -> nn.Conv2d:

@@ -11,7 +11,6 @@ from typing import cast, get_args
 import numpy as np
 import numpy.typing as npt
 import torch
-from torch import Tensor
 
 from gwm.common import user_code
 from gwm.common.console import Progress
@@ -24,13 +23,14 @@ from gwm.engine.job import Job
 from gwm.engine.stage import Stage
 from gwm.flow.fit import likely_mistake
 from gwm.flow.flow_files import FlowFiles, FlowPx
+from gwm.flow.quantise import quantised
 from gwm.formats import ownership
-from gwm.formats.flow_record import encode_flow, resize_flow
 from gwm.formats.record import FLOW_WEIGHTS_KEY, OWN_NETWORK_KEY
 from gwm.io import storage
 from gwm.media.video import Frames, fitted_size
-from gwm.resume.units import Clip, ClipFlow
+from gwm.resume.units import Clip, ClipFlow, QuantisedFlow
 from gwm_model.devices.plan import ON_CPU
+from gwm_model.devices.transfer import upload
 from gwm_model.errors import OwnNetworkError
 from gwm_model.flow.estimator import FlowEstimator, load_flow_estimator
 
@@ -146,8 +146,8 @@ class EstimateFlow(Stage[Clip, Clip]):
             if clip.frames is not None:
                 by_size.setdefault(clip.frames.shape[1:], []).append((clip, clip.frames))
         for clips in by_size.values():
-            with _errors_of_own_network():
-                _estimate_together(self._source, clips, self._config.estimate_flow.gaps)
+            for (clip, _), estimated in zip(clips, self._estimate(self._source, clips), strict=True):
+                clip.estimated = estimated
 
     def work(self, unit: Clip) -> Iterator[Clip]:
         """Fills in the clip's `flow`, and drops the neighbouring frames that were only decoded as flow targets."""
@@ -164,39 +164,56 @@ class EstimateFlow(Stage[Clip, Clip]):
             raise UnitError(
                 f"{unit.source} has a cut between all its frames, so there is no motion to train on"
             )
-        with _errors_of_own_network():
-            unit.flow = self._clip_flow(unit, frames, exists)
+        unit.flow = self._clip_flow(unit, frames, exists)
         unit.frames = frames[indices]
         unit.shot = shot[indices]
         unit.frame_index = [unit.frame_index[index] for index in indices]
         unit.pts_s = [unit.pts_s[index] for index in indices]
         yield unit
 
-    def _clip_flow(self, clip: Clip, frames: Frames, exists: Mapping[int, npt.NDArray[np.bool_]]) -> ClipFlow:
-        """Returns a clip's flow as it is stored. It uses up the clip's `flow_px`, or else reads or estimates flow."""
-        gaps = self._config.estimate_flow.gaps
-        flow_by_gap: dict[int, Tensor] | dict[int, FlowPx]
-        if clip.flow_px is not None:
-            flow_by_gap = clip.flow_px
-            clip.flow_px = None
-        elif isinstance(self._source, FlowFiles):
-            flow_by_gap = self._source(clip, exists)
-        else:
-            flow_by_gap = self._source(
-                torch.from_numpy(np.ascontiguousarray(frames)), gaps, only=list(clip.own_places)
-            )
+    def _estimate(
+        self, estimator: FlowEstimator, clips: Sequence[tuple[Clip, Frames]]
+    ) -> list[dict[int, QuantisedFlow]]:
+        """Estimates the flow of clips of one frame size as if they were one video; returns each clip's by gap."""
+        indices: list[int] = []  # of the joined frames that get flow
+        joined: list[Frames] = []
+        parts = []
+        for clip, frames in clips:
+            parts.append(slice(len(indices), len(indices) + len(clip.own_places)))
+            indices += [len(joined) + index for index in clip.own_places]
+            joined.extend(frames)
+        config = self._config.estimate_flow
+        # At a video's end, a pair reaches into the next clip. `work` stores no flow there.
+        with _errors_of_own_network():
+            flow_by_gap = estimator(upload(joined, estimator.device), config.gaps, only=indices)
+        by_gap = quantised(flow_by_gap, self._stored_size(clips[0][0]), keeps_floats=config.is_own_network)
+        return [{gap: flow[part] for gap, flow in by_gap.items()} for part in parts]
+
+    def _stored_size(self, clip: Clip) -> tuple[int, int]:
         store = self._config.store
-        height_px, width_px = fitted_size(clip.height_px, clip.width_px, store.height_px, store.width_px)
-        vectors = {}
-        for gap in gaps:
-            flow_px = torch.as_tensor(flow_by_gap.pop(gap)).cpu().numpy()
-            vectors[gap] = stored_flow(flow_px, exists[gap], height_px, width_px)
-            if self._config.estimate_flow.has_network and self._config.estimate_flow.is_own_network:
-                self._check_own_flow(clip, frames, gap, flow_px, exists[gap])
+        return fitted_size(clip.height_px, clip.width_px, store.height_px, store.width_px)
+
+    def _clip_flow(self, clip: Clip, frames: Frames, exists: Mapping[int, npt.NDArray[np.bool_]]) -> ClipFlow:
+        """Returns a clip's flow as it is stored. It uses up the clip's `estimated`, or else reads or estimates flow."""
+        height_px, width_px = self._stored_size(clip)
+        if clip.estimated is not None:
+            flow_by_gap = clip.estimated
+            clip.estimated = None
+        elif isinstance(self._source, FlowFiles):
+            of_files = {gap: torch.from_numpy(flow) for gap, flow in self._source(clip, exists).items()}
+            flow_by_gap = quantised(of_files, (height_px, width_px))
+        else:
+            (flow_by_gap,) = self._estimate(self._source, [(clip, frames)])
+        for gap, flow in flow_by_gap.items():
+            if not flow.is_finite[exists[gap]].all():
+                raise UnitError("the flow estimator returned values that are not finite")
+            flow.vectors[~exists[gap]] = 0
+            if flow.floats_px is not None:
+                self._check_own_flow(clip, frames, gap, flow.floats_px, exists[gap])
         return ClipFlow(
             height_px=height_px,
             width_px=width_px,
-            vectors=vectors,
+            vectors={gap: flow.vectors for gap, flow in flow_by_gap.items()},
             exists=exists,
             weights_sha256=self._source.weights_sha256 or "",
             precision=self._source.precision,
@@ -215,38 +232,7 @@ class EstimateFlow(Stage[Clip, Clip]):
             )
 
 
-def _estimate_together(
-    estimator: FlowEstimator, clips: Sequence[tuple[Clip, Frames]], gaps: Sequence[int]
-) -> None:
-    """Estimates the flow of clips of one frame size as if they were one video, and sets each clip's `flow_px`."""
-    indices: list[int] = []  # of the joined frames that get flow
-    num_before = 0
-    for clip, frames in clips:
-        indices += [num_before + index for index in clip.own_places]
-        num_before += len(frames)
-    # At a video's end, a pair reaches into the next clip. `EstimateFlow.work` stores no flow there.
-    joined = torch.from_numpy(np.concatenate([frames for _, frames in clips]))
-    flow_by_gap = estimator(joined, gaps, only=indices)
-    start = 0
-    for clip, _ in clips:
-        stop = start + len(clip.own_places)
-        clip.flow_px = {gap: flow[start:stop].numpy() for gap, flow in flow_by_gap.items()}
-        start = stop
-
-
 def _has_target(indices: Sequence[int], gap: int, shot: npt.NDArray[np.int32]) -> npt.NDArray[np.bool_]:
     """Marks those of the frames at `indices` for which the frame `gap` later exists, and is in the same shot."""
     has_target = [0 <= index + gap < len(shot) and shot[index + gap] == shot[index] for index in indices]
     return np.array(has_target, np.bool_)
-
-
-def stored_flow(
-    flow_px: npt.NDArray[np.float32], exists: npt.NDArray[np.bool_], height_px: int, width_px: int
-) -> npt.NDArray[np.int16]:
-    """Resizes flow [N, 2, H, W] and its vectors to the stored size and quantises it; missing flow becomes 0."""
-    if not np.isfinite(flow_px[exists]).all():
-        raise UnitError("the flow estimator returned values that are not finite")
-    stored = np.zeros((len(flow_px), 2, height_px, width_px), dtype=np.int16)
-    for number in np.flatnonzero(exists):
-        stored[number] = encode_flow(resize_flow(flow_px[number], height_px, width_px))
-    return stored

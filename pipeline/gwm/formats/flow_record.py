@@ -69,14 +69,19 @@ def resize_flow(flow_px: npt.NDArray[np.float32], height_px: int, width_px: int)
     height, width = flow_px.shape[1:]
     if (height, width) == (height_px, width_px):
         return flow_px
-    shrinks = height_px <= height and width_px <= width
-    method = cv2.INTER_AREA if shrinks else cv2.INTER_LINEAR
+    method = resizing_method((height, width), (height_px, width_px))
     scale = (width_px / width, height_px / height)
     resized = [
         cv2.resize(component, (width_px, height_px), interpolation=method) * np.float32(factor)
         for component, factor in zip(flow_px, scale, strict=True)
     ]
     return np.stack(resized)
+
+
+def resizing_method(source_px: tuple[int, int], size_px: tuple[int, int]) -> int:
+    """Returns OpenCV's interpolation for flow: by area if it shrinks, and else linear."""
+    shrinks = size_px[0] <= source_px[0] and size_px[1] <= source_px[1]
+    return cv2.INTER_AREA if shrinks else cv2.INTER_LINEAR
 
 
 def stored_integers(rows: pa.Table, gap: int) -> npt.NDArray[np.int16]:
@@ -131,7 +136,8 @@ def flow_parquet_options(gaps: Sequence[int]) -> dict[str, Any]:
     """
     return {
         "compression": "zstd",
-        "compression_level": 5,
+        "compression_level": 3,  # level 5 saves 3 % of the bytes, and takes half as long again
+        "write_batch_size": 2**16,
         "row_group_size": 1,
         "use_dictionary": ["video"],
         "column_encoding": {f"{flow_column(gap)}.list.element": "DELTA_BINARY_PACKED" for gap in gaps},

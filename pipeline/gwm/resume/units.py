@@ -131,8 +131,8 @@ class Clip(Unit):
     """The decoded frames as uint8 [T, 3, H, W], or None before decoding."""
     shot: npt.NDArray[np.int32] | None = None
     """The shot number of each frame, [T], as stored in a flow shard."""
-    flow_px: dict[int, npt.NDArray[np.float32]] | None = None
-    """For each gap, the own frames' flow [N, 2, H, W] at their size, if it was estimated with that of other clips."""
+    estimated: "dict[int, QuantisedFlow] | None" = None
+    """For each gap, the own frames' flow, if it was estimated with that of other clips."""
     flow: "ClipFlow | None" = None
 
     @property
@@ -169,6 +169,21 @@ class SampledClip(Clip):
     def own_places(self) -> Sequence[int]:
         """The indices in `frame_index` of the sampled frames, without their neighbours."""
         return [int(index) for index in np.searchsorted(self.positions, self.sampled)]
+
+
+@dataclass(frozen=True, slots=True)
+class QuantisedFlow:
+    """The flow of N frames for one frame gap, as it leaves its device. It may still lead across cuts."""
+
+    vectors: npt.NDArray[np.int16]
+    """[N, 2, H, W] at the stored size; arbitrary where a frame's flow is not finite."""
+    is_finite: npt.NDArray[np.bool_]
+    floats_px: npt.NDArray[np.float32] | None
+    """The flow as it was estimated, if it is to be checked."""
+
+    def __getitem__(self, frames: slice) -> "QuantisedFlow":
+        floats_px = None if self.floats_px is None else self.floats_px[frames]
+        return QuantisedFlow(self.vectors[frames], self.is_finite[frames], floats_px)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,18 +1,16 @@
 import numpy as np
 import pytest
 import torch
+from torchvision.models import optical_flow
 
 from gwm.common.errors import GwmError
 from gwm.config import EstimateFlowConfig, StoreConfig
 from gwm.flow.decode_clip import DecodeClip
-from gwm.flow.estimate_flow import (
-    EstimateFlow,
-    load_estimator,
-    resize_flow,
-    stored_flow,
-)
-from gwm.formats.flow_record import decode_flow
+from gwm.flow.estimate_flow import EstimateFlow, load_estimator
+from gwm.flow.quantise import quantised
+from gwm.formats.flow_record import decode_flow, encode_flow, resize_flow
 from gwm.resume.units import Failure
+from tests.helpers.pretended_gpu import pretended_gpu
 
 
 def clips_of(stages, config):
@@ -52,9 +50,7 @@ def test_any_split_into_clips_gives_the_flow_of_the_whole_video(make_video, stag
     if estimator == "raft_small":
         weights = str(tmp_path / "raft.pth")
         torch.manual_seed(0)
-        from torchvision.models.optical_flow import raft_small
-
-        torch.save(raft_small(weights=None).state_dict(), weights)
+        torch.save(optical_flow.raft_small(weights=None).state_dict(), weights)
     flows = {}
     for clip_frames in (100, 4):
         config = stages.config(
@@ -99,9 +95,42 @@ def test_resized_flow_points_to_the_same_place(size):
     assert np.allclose(resized[inner], np.stack([0.1 * x, -0.2 * y])[inner], atol=1e-3)
 
 
+@pytest.mark.parametrize("size", [(48, 64), (20, 27), (48, 20), (96, 160), (30, 100)])
+def test_batches_are_quantised_as_single_frames_are(size):
+    flow = np.random.default_rng(0).uniform(-600, 600, (3, 2, 48, 64)).astype(np.float32)
+    flow[2, 0, 5, 5] = np.inf
+    found = quantised({1: torch.from_numpy(flow)}, size)[1]
+    assert found.is_finite.tolist() == [True, True, False]
+    expected = np.stack([encode_flow(resize_flow(each, *size)) for each in flow[:2]])
+    assert np.abs(found.vectors[:2].astype(int) - expected).max() <= (size != (48, 64))
+
+
+@pytest.mark.parametrize("name", ["raft_small", "raft_large"])
+def test_a_gpu_gives_the_flow_of_a_cpu_and_is_waited_for_once(
+    name, make_video, stages, tmp_path, monkeypatch
+):
+    monkeypatch.setattr("gwm.flow.estimate_flow.set_up_torch", lambda *_: None)
+    make_video(num_frames=4, height_px=64, width_px=96)
+    torch.manual_seed(0)
+    torch.save(getattr(optical_flow, name)(weights=None).state_dict(), weights := tmp_path / "raft.pth")
+    options = {"estimator": name, "weights": str(weights), "iterations": 2, "precision": "float32"}
+    config = stages.config(
+        decode={"clip_frames": 2}, estimate_flow=options | {"gaps": (1,)}, store=StoreConfig(height_px=40)
+    )
+    expected = clips_of(stages, config)
+    clips, stage = stages.pass_on(config, DecodeClip), EstimateFlow(stages.job(config))
+    with pretended_gpu() as waits:
+        stage.load("cuda", 1)
+        waits.clear()
+        stage.work_together(clips)
+        found = [clip for unit in clips for clip in stage.work(unit)]
+    assert (len(found), sum(waits.values())) == (2, 1)
+    for clip, wanted in zip(found, expected, strict=True):
+        assert np.abs(clip.flow.vectors[1].astype(int) - wanted.flow.vectors[1]).max() <= 1
+        assert wanted.flow.vectors[1].any()
+
+
 def test_flow_that_is_not_finite_is_no_flow(stages, make_video, monkeypatch):
-    flow = np.full((2, 2, 4, 4), np.nan, np.float32)
-    assert not stored_flow(flow, np.array([False, False]), 4, 4).any()
     make_video(num_frames=9)
     config = stages.config()
     (clip,) = stages.pass_on(config, DecodeClip)
@@ -109,7 +138,7 @@ def test_flow_that_is_not_finite_is_no_flow(stages, make_video, monkeypatch):
     estimate_flow.load("cpu", 1)
 
     class Broken:
-        weights_sha256, precision = None, "float32"
+        weights_sha256, precision, device = None, "float32", torch.device("cpu")
 
         def __call__(self, frames, gaps, *, only):
             return {gap: torch.full((len(only), *frames[0, :2].shape), torch.nan) for gap in gaps}
