@@ -271,7 +271,7 @@ class _Fit:
         total_steps = self._final_steps + len(self._left_out) * self._fold_steps
         for step in range(num_steps):
             metrics = trainer.step(step, dict.fromkeys(range(FIT.batch_size), samples))
-            if not np.isfinite(metrics["gradient_norm"]):
+            if not metrics["gradient_norm"].isfinite():
                 raise ValueError("The instance head's loss is not finite: the model or the device is faulty.")
             self._steps_taken += 1
             self._report(PREPARATION_SHARE + (1 - PREPARATION_SHARE) * self._steps_taken / total_steps)

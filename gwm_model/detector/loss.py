@@ -121,14 +121,29 @@ def objectness_loss(output: HeadOutput, targets: Targets) -> Float[Tensor, ""]:
     return F.binary_cross_entropy_with_logits(output.objectness_logit, targets.objectness, weights)
 
 
+class HeadBatch(NamedTuple):
+    """The features and the targets of one step."""
+
+    features: Float[Tensor, "B C i j"]
+    targets: Targets
+
+    @property
+    def phase(self) -> None:
+        """All steps have the same loss."""
+
+    def tensors(self) -> list[Tensor]:
+        """Returns all tensors of the batch."""
+        return [self.features, *self.targets]
+
+
 class InstanceLoss(nn.Module):
-    """The instance head with its loss, which is the module that DistributedDataParallel wraps."""
+    """The instance head with its loss."""
 
     def __init__(self, head: InstanceHead):
         super().__init__()
         self.head = head
 
-    def forward(self, features: Float[Tensor, "B C i j"], targets: Targets) -> Float[Tensor, ""]:
+    def forward(self, batch: HeadBatch) -> Float[Tensor, ""]:
         """Returns the loss of a batch."""
-        output = self.head(features)
+        output, targets = self.head(batch.features), batch.targets
         return box_loss(output, targets) + LOSS.objectness_weight * objectness_loss(output, targets)

@@ -7,24 +7,19 @@ from typing import NamedTuple
 import numpy as np
 import torch
 from jaxtyping import Float
-from torch import Tensor, nn
+from torch import Tensor
 from torch.nn import functional as F
 
 from gwm_model.cores import in_lists, one_thread_each
 from gwm_model.detector.labels.image import LabelledImage
-from gwm_model.detector.loss import InstanceLoss, Targets, cell_targets
+from gwm_model.detector.loss import HeadBatch, InstanceLoss, Targets, cell_targets
 from gwm_model.detector.network import CELLS_PER_PATCH, InstanceHead
 from gwm_model.detector.tiles import FeatureExtractor
+from gwm_model.devices.transfer import upload
 from gwm_model.images import Image
-from gwm_model.learning.optimisation import (
-    as_floats,
-    linear_schedule,
-    make_adamw,
-    set_gradients,
-    set_learning_rate,
-    update_weights,
-)
+from gwm_model.learning.optimisation import Scalar, linear_schedule, make_adamw
 from gwm_model.learning.ridge import moments_of, solve_ridge
+from gwm_model.learning.step_runner import Backpropagation, backpropagate, run_step
 from gwm_model.networks.prototypes import fit_prototypes
 
 
@@ -169,35 +164,36 @@ class HeadTrainer:
         batch_size: int,
         seed: int,
         settings: HeadTrainingSettings = TRAINING,
+        *,
+        backward: Backpropagation = backpropagate,
     ):
         self._settings = settings
+        self._backward = backward
         self.head = head.to(device, memory_format=torch.channels_last)  # type: ignore[call-overload]
         self.num_steps = num_steps
         self.optimizer = make_adamw(
-            head.parameters(), settings.learning_rate, weight_decay=settings.weight_decay
+            head.parameters(),
+            settings.learning_rate,
+            weight_decay=settings.weight_decay,
+            fused=device.type == "cuda",
         )
-        self.module: nn.Module = InstanceLoss(head)
+        self._module = InstanceLoss(head)
         self._batch_size = batch_size
         self._seed = seed
 
-    def step(self, step: int, samples_by_slot: Mapping[int, Sequence[HeadSample]]) -> dict[str, float]:
+    def step(self, step: int, samples_by_slot: Mapping[int, Sequence[HeadSample]]) -> dict[str, Scalar]:
         """Updates the head with a sample for each of this rank's slots in the batch; returns loss and gradient norm."""
-        features, targets = self._batch(step, samples_by_slot)
-
-        def forward_backward() -> dict[str, Tensor]:
-            loss = self.module(features, targets)
-            set_gradients(self.module, loss)
-            return {"loss": loss}
-
-        set_learning_rate(self.optimizer, self._learning_rate(step))
-        metrics = update_weights(
-            self.module, self.optimizer, forward_backward, self._settings.max_gradient_norm
+        return run_step(
+            self._module,
+            self.optimizer,
+            self._batch(step, samples_by_slot),
+            learning_rate=self._learning_rate(step),
+            max_gradient_norm=self._settings.max_gradient_norm,
+            precision="float32",
+            backward=self._backward,
         )
-        return as_floats(metrics)
 
-    def _batch(
-        self, step: int, samples_by_slot: Mapping[int, Sequence[HeadSample]]
-    ) -> tuple[Tensor, Targets]:
+    def _batch(self, step: int, samples_by_slot: Mapping[int, Sequence[HeadSample]]) -> HeadBatch:
         """Draws the whole batch on every rank, so that the number of ranks changes nothing, and keeps its own slots."""
         random = np.random.default_rng([self._seed, 1, step])
         draws = random.random(self._batch_size)
@@ -206,9 +202,9 @@ class HeadTrainer:
         batch = [samples[int(draws[slot] * len(samples))] for slot, samples in samples_by_slot.items()]
         features = torch.stack([sample.features for sample in batch]).float()
         dropout = is_kept[[*samples_by_slot]] / np.float32(1 - self._settings.channel_dropout)
-        features.mul_(torch.from_numpy(dropout).to(features.device, non_blocking=True))
+        features.mul_(upload([*dropout], features.device))
         fields = zip(*(sample.targets for sample in batch), strict=True)
-        return features.permute(0, 3, 1, 2), Targets(*map(torch.stack, fields))
+        return HeadBatch(features.permute(0, 3, 1, 2), Targets(*map(torch.stack, fields)))
 
     def _learning_rate(self, step: int) -> float:
         return linear_schedule(

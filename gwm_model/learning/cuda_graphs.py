@@ -1,4 +1,4 @@
-"""Records the segmenter's training step as CUDA graphs, one for each shape of batch, and replays them."""
+"""Records a training's step as CUDA graphs, one for each shape of batch, and replays them."""
 
 import logging
 from collections.abc import Hashable, Mapping, Sequence
@@ -13,7 +13,7 @@ from torch.utils.weak import WeakTensorKeyDictionary
 
 from gwm_model.config import Precision
 from gwm_model.errors import first_line
-from gwm_model.learning.training import SELF_TRAINING_FROM, TrainBatch, backpropagate
+from gwm_model.learning.step_runner import StepBatch, backpropagate
 
 WARMUP_STEPS = 3
 """Steps before one is recorded as a CUDA graph: in them, libraries create their handles and choose their kernels."""
@@ -22,24 +22,23 @@ MAX_KEPT_BYTES = 2**31
 
 
 class GraphedBackpropagation:
-    """Runs `backpropagate` as CUDA graphs, for training with a single rank on a GPU.
+    """Runs `backpropagate` as CUDA graphs.
 
     A step has a thousand kernels. Launching them one by one takes several times as long as running them. A shape's
-    graph is recorded at its first batch, and again where self-training begins. If that fails, training continues
+    graph is recorded at its first batch, and again in each phase of the training. If that fails, training continues
     without graphs.
     """
 
     def __init__(self) -> None:
         self._steps: dict[Hashable, RecordedStep] = {}
         """The recorded step for each shape of batch."""
-        self._self_trains = False
+        self._phase: Hashable = None
         self._has_failed = False
 
-    def __call__(self, module: nn.Module, batch: TrainBatch, precision: Precision) -> Tensor:
-        """Works like `backpropagate`, but the next call overwrites the loss and the gradients."""
-        self_trains = batch.progress >= SELF_TRAINING_FROM
-        if self_trains != self._self_trains:
-            self._self_trains = self_trains
+    def __call__(self, module: nn.Module, batch: StepBatch, precision: Precision) -> Tensor:
+        """Works like `backpropagate`, but the next call overwrites the gradients."""
+        if batch.phase != self._phase:
+            self._phase = batch.phase
             self._steps.clear()
         shape = tuple(tensor.shape for tensor in batch.tensors())
         if shape not in self._steps and self._may_record():
@@ -51,7 +50,7 @@ class GraphedBackpropagation:
     def _may_record(self) -> bool:
         return not self._has_failed and sum(step.kept_bytes for step in self._steps.values()) < MAX_KEPT_BYTES
 
-    def _record(self, shape: Hashable, module: nn.Module, batch: TrainBatch, precision: Precision) -> None:
+    def _record(self, shape: Hashable, module: nn.Module, batch: StepBatch, precision: Precision) -> None:
         first_step = next(iter(self._steps.values()), None)
         try:
             self._steps[shape] = RecordedStep(module, batch, precision, shares_memory_with=first_step)
@@ -69,7 +68,7 @@ class RecordedStep:
     def __init__(
         self,
         module: nn.Module,
-        batch: TrainBatch,
+        batch: StepBatch,
         precision: Precision,
         shares_memory_with: "RecordedStep | None",
     ) -> None:
@@ -78,7 +77,7 @@ class RecordedStep:
         Other threads, such as the batch loader's, may use the GPU meanwhile. Steps that share the memory of their
         intermediate results may overwrite each other's loss and gradients.
         """
-        device = batch.images.device
+        device = batch.tensors()[0].device
         self._graph: torch.cuda.CUDAGraph = torch.cuda.CUDAGraph()
         self._batch = deepcopy(batch)
         other = shares_memory_with
@@ -98,17 +97,17 @@ class RecordedStep:
         gradients = (gradient for _, gradient in self._gradients if gradient is not None)
         self.kept_bytes = sum(tensor.nbytes for tensor in (*self._batch.tensors(), *gradients))
 
-    def replay(self, batch: TrainBatch) -> Tensor:
+    def replay(self, batch: StepBatch) -> Tensor:
         """Sets the module's gradients for a batch of the recorded shape; returns its loss."""
         for graph_input, tensor in zip(self._batch.tensors(), batch.tensors(), strict=True):
             graph_input.copy_(tensor)
         self._graph.replay()
         for parameter, gradient in self._gradients:
             parameter.grad = gradient
-        return self._loss
+        return self._loss.clone()
 
 
-def _warm_up(module: nn.Module, batch: TrainBatch, precision: Precision) -> None:
+def _warm_up(module: nn.Module, batch: StepBatch, precision: Precision) -> None:
     for _ in range(WARMUP_STEPS):
         backpropagate(module, batch, precision)
 

@@ -24,6 +24,7 @@ from safetensors.torch import load_file
 from torch import Tensor
 from torch.nn import functional as F
 
+from gwm_model.devices.transfer import download, upload
 from gwm_model.learning.pseudo_labels import SURE
 from gwm_model.networks.heads import LinearProbe, joined
 from gwm_model.networks.small_unet import SmallUNet
@@ -227,34 +228,39 @@ def label_logits(
     device: torch.device | str = "cpu",
 ) -> tuple[Map, Map]:
     """Runs the pseudo-labelling network on a frame; returns logit maps of moving objects and of burnt-in overlays."""
-    return _logits_with_prior(motion_cues(frame, background, variation, flows), prior, device)
+    moving, overlay = _logits([motion_cues(frame, background, variation, flows)], prior[None], device)
+    return moving[0], overlay[0]
 
 
-def label_of_cues(
-    frame_cues: Float[np.ndarray, "C h w"],
-    prior: Float[np.ndarray, "i j"],
+def labels_of_cues(
+    cues_by_frame: Sequence[Float[np.ndarray, "C h w"]],
+    priors: Float[np.ndarray, "B i j"],
     device: torch.device | str = "cpu",
-) -> FrameLabel:
-    """Returns a frame's pseudo-label and overlay mask, from its `motion_cues` and the saliency logits `prior`."""
-    moving, overlay = _logits_with_prior(frame_cues, prior, device)
+) -> list[FrameLabel]:
+    """Returns the pseudo-labels and overlay masks of frames of one size, from their `motion_cues` and `priors_of`."""
     window = np.ones(OVERLAY_WINDOW_CELLS, np.uint8)
-    is_near_overlay = cv2.dilate((overlay > 0).astype(np.uint8), window) > 0
-    return FrameLabel(as_label(moving), is_near_overlay & (moving < 0))
+    labels = []
+    for moving, overlay in zip(*_logits(cues_by_frame, priors, device), strict=True):
+        is_near_overlay = cv2.dilate((overlay > 0).astype(np.uint8), window) > 0
+        labels.append(FrameLabel(as_label(moving), is_near_overlay & (moving < 0)))
+    return labels
 
 
 @torch.no_grad()
-def _logits_with_prior(
-    frame_cues: np.ndarray, prior: np.ndarray, device: torch.device | str
-) -> tuple[Map, Map]:
+def _logits(
+    cues_by_frame: Sequence[np.ndarray], priors: Float[np.ndarray, "B i j"], device: torch.device | str
+) -> tuple[Float[np.ndarray, "B i j"], Float[np.ndarray, "B i j"]]:
     """Returns the logits of moving objects and of overlays, from `motion_cues` and the built-in model's logits.
 
     The prior counts twice: as a cue, and added to the result, where it fills in what the labeller is uncertain about.
     """
-    height, width = frame_cues.shape[1:]
-    frame_cues = frame_cues.copy()
-    frame_cues[PRIOR_CUE] = cv2.resize(prior, (width, height)) / PRIOR_UNIT
-    moving, overlay = _run_labellers(frame_cues, device)
-    moving = moving.clip(-MAX_LOGIT, MAX_LOGIT) + BIAS + PRIOR_WEIGHT * prior.clip(*PRIOR_RANGE)
+    height, width = cues_by_frame[0].shape[1:]
+    maps = upload(cues_by_frame, torch.device(device))
+    maps[:, PRIOR_CUE] = upload(
+        [cv2.resize(prior, (width, height)) / PRIOR_UNIT for prior in priors], maps.device
+    )
+    moving, overlay = _run_labellers(maps, [*map(_differs_from_background, cues_by_frame)]).swapaxes(0, 1)
+    moving = moving.clip(-MAX_LOGIT, MAX_LOGIT) + BIAS + PRIOR_WEIGHT * priors.clip(*PRIOR_RANGE)
     return moving, overlay
 
 
@@ -263,25 +269,38 @@ def as_label(logits: Map) -> Int8[np.ndarray, "i j"]:
     return np.asarray(np.rint(SURE / (1 + np.exp(-SHARPNESS * logits))), np.int8)
 
 
-def _run_labellers(frame_cues: np.ndarray, device: torch.device | str) -> np.ndarray:
+def _run_labellers(
+    maps: Float[Tensor, "B C h w"], differs: Sequence[Bool[np.ndarray, "i j"]]
+) -> Float[np.ndarray, "B 2 i j"]:
     """Runs both pseudo-labelling networks and returns the larger logits, as each misses objects that the other finds.
 
     The first expects resting objects in the background, so it is ignored where the frame equals that, as on a table.
     """
-    maps = torch.from_numpy(frame_cues)[None].to(device).contiguous(memory_format=torch.channels_last)
-    first = load_labeller(device, WEIGHTS_FILE)(maps)[0].cpu().numpy()
-    outdoors = load_labeller(device, OUTDOORS_FILE)(maps)[0].cpu().numpy()
+    maps = maps.contiguous(memory_format=torch.channels_last)
+    both = [load_labeller(maps.device, file)(maps) for file in (WEIGHTS_FILE, OUTDOORS_FILE)]
+    first, outdoors = (logits.numpy() for logits in download(both))
+    return np.asarray(np.where(np.stack(differs)[:, None], np.maximum(first, outdoors), outdoors))
+
+
+def _differs_from_background(frame_cues: Float[np.ndarray, "C h w"]) -> Bool[np.ndarray, "i j"]:
     is_known = frame_cues[KNOWN_CUE] > 0
     differs = (cv2.blur(frame_cues[CHANGE_CUE], CHANGE_WINDOW_PX) > MIN_CHANGE) | ~is_known
-    return np.asarray(np.where(differs[::SCALE, ::SCALE], np.maximum(first, outdoors), outdoors))
+    return np.asarray(differs[::SCALE, ::SCALE])
+
+
+def priors_of(
+    probe: LinearProbe | None, maps: Sequence[Tensor], size: tuple[int, int], num_frames: int
+) -> Float[np.ndarray, "B i j"]:
+    """Returns the built-in saliency model's object logits at `size`, from a batch's backbone feature maps."""
+    if probe is None or not maps:
+        return np.full((num_frames, *size), NO_OPINION, np.float32)
+    logits = probe.linear(joined([feature_map.float() for feature_map in maps]))
+    return np.asarray(F.interpolate(logits, size, mode="bicubic")[:, 0].detach().cpu().numpy())
 
 
 def prior_of(probe: LinearProbe | None, maps: Sequence[Tensor], size: tuple[int, int]) -> Map:
-    """Returns the built-in saliency model's object logits at `size`, from one frame's backbone feature maps."""
-    if probe is None or not maps:
-        return np.full(size, NO_OPINION, np.float32)
-    logits = probe.linear(joined([feature_map.float() for feature_map in maps]))
-    return np.asarray(F.interpolate(logits, size, mode="bicubic")[0, 0].detach().cpu().numpy())
+    """Does what `priors_of` does, for a batch of one frame."""
+    return np.asarray(priors_of(probe, maps, size, 1)[0])
 
 
 def without_overlays(

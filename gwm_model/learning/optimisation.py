@@ -102,11 +102,11 @@ def update_weights(
     """Trains a network on one batch; returns the batch's metrics with `gradient_norm`, the norm before clipping.
 
     If that norm is not finite, the batch is skipped: the weights, the optimiser's moments and the statistics of batch
-    normalisation stay as they were. DistributedDataParallel averages the gradients, so all ranks decide alike. With a
+    normalisation stay as they were. Several ranks must average their gradients, so that all decide alike. With a
     fused optimiser, nothing here waits for a GPU.
 
     Args:
-        network: the network, which DistributedDataParallel may have wrapped.
+        network: the network.
         optimizer: its optimiser, with this step's learning rate.
         forward_backward: runs the network on the batch, sets its gradients, and returns metrics such as the loss.
         max_gradient_norm: longer gradients are scaled down to this norm; None leaves them as they are.
@@ -122,10 +122,14 @@ def update_weights(
     return {**metrics, "gradient_norm": gradient_norm}
 
 
-def as_floats(metrics: Mapping[str, Scalar]) -> dict[str, float]:
-    """Returns the values of metrics, for which it waits only once for a GPU."""
-    values = torch.stack([*metrics.values()]).tolist()
-    return dict(zip(metrics, values, strict=True))
+def as_floats(*steps: Mapping[str, Scalar | float]) -> list[dict[str, float]]:
+    """Returns the values of some steps' metrics, for which it waits only once for a GPU."""
+    tensors = [value for metrics in steps for value in metrics.values() if isinstance(value, Tensor)]
+    numbers = iter(torch.stack(tensors).tolist() if tensors else ())
+    return [
+        {name: next(numbers) if isinstance(value, Tensor) else value for name, value in metrics.items()}
+        for metrics in steps
+    ]
 
 
 def _running_statistics(network: nn.Module) -> list[Tensor]:

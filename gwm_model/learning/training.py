@@ -1,17 +1,17 @@
-"""The segmenter's training step, from a batch to its loss and gradients. Distribution is applied from outside.
+"""The segmenter's batches, their loss (Eq. 5) and its optimiser. `step_runner.py` takes the steps.
 
 `SegmenterLoss` takes the frozen backbone's features from the caller, who keeps them, so that no frame passes
 the backbone twice.
 """
 
-from collections.abc import Callable
 from dataclasses import dataclass, replace
+from typing import Any
 
 import torch
 from jaxtyping import Float, Shaped
 from torch import Tensor, nn
 
-from gwm_model.config import ObjectiveConfig, OptimizerConfig, Precision
+from gwm_model.config import ObjectiveConfig, OptimizerConfig
 from gwm_model.learning.objective import training_loss
 from gwm_model.learning.optimisation import (
     RATE_FACTOR,
@@ -19,9 +19,6 @@ from gwm_model.learning.optimisation import (
     linear_schedule,
     make_adamw,
     polynomial_schedule,
-    set_gradients,
-    set_learning_rate,
-    update_weights,
 )
 from gwm_model.learning.pseudo_labels import (
     label_losses,
@@ -32,10 +29,10 @@ from gwm_model.learning.pseudo_labels import (
     saliency_loss,
 )
 from gwm_model.learning.self_training import self_training_loss
+from gwm_model.learning.step_runner import run_step
 from gwm_model.networks.appearance import appearance_cut
 from gwm_model.networks.heads import as_regions, joined
 from gwm_model.networks.object_probe import ObjectProbes
-from gwm_model.networks.precision import autocast
 from gwm_model.networks.residual_head import enlarged
 from gwm_model.networks.residual_maskformer import ResidualMaskFormer, moving_logits
 from gwm_model.networks.segmenter import Segmenter
@@ -74,6 +71,11 @@ class TrainBatch:
     probe_weights: Float[Tensor, "B P"] | None = None
     """How much each frame counts for each of the head's `validation_probes`."""
 
+    @property
+    def phase(self) -> bool:
+        """Whether self-training has begun."""
+        return self.progress >= SELF_TRAINING_FROM
+
     def tensors(self) -> list[Tensor]:
         """Returns all tensors of the batch."""
         fields = self.images, self.flow, *self.features, self.pseudo_labels, self.probe_weights
@@ -93,7 +95,7 @@ class TrainBatch:
 
 
 class SegmenterLoss(nn.Module):
-    """The segmenter with its objective: what DistributedDataParallel wraps."""
+    """The segmenter with its objective."""
 
     def __init__(self, segmenter: Segmenter, objective: ObjectiveConfig):
         super().__init__()
@@ -226,37 +228,8 @@ def learning_rate_at(step: int, num_steps: int, config: OptimizerConfig) -> floa
     return linear_schedule(learning_rate, step, num_steps, warmup_steps=warmup_steps, decay_steps=decay_steps)
 
 
-def backpropagate(module: nn.Module, batch: TrainBatch, precision: Precision) -> Float[Tensor, ""]:
-    """Computes the loss and its gradients, and returns the loss; a non-finite loss gives non-finite gradients."""
-    device = batch.images.device
-    if precision == "auto" and device.type == "cpu":
-        precision = "float32"  # a whole step in bfloat16 was measured on a GPU only
-    with autocast(device, precision):
-        loss: Tensor = module(batch)
-    set_gradients(module, loss)
-    return loss.detach()
-
-
-Backpropagation = Callable[[nn.Module, TrainBatch, Precision], Tensor]
-
-
 def train_step(
-    module: nn.Module,
-    optimizer: torch.optim.Optimizer,
-    batch: TrainBatch,
-    *,
-    learning_rate: float,
-    max_gradient_norm: float,
-    precision: Precision = "auto",
-    backward: Backpropagation = backpropagate,
+    module: nn.Module, optimizer: torch.optim.Optimizer, batch: TrainBatch, **options: Any
 ) -> dict[str, float]:
-    """Takes one step towards the lowest mean loss (Eq. 5); returns `loss` and `gradient_norm` (before clipping).
-
-    A batch whose loss or gradient is not finite changes nothing; its `gradient_norm` is not finite then, on every
-    rank: the gradients of all ranks are averaged.
-    """
-    set_learning_rate(optimizer, learning_rate)
-    metrics = update_weights(
-        module, optimizer, lambda: {"loss": backward(module, batch, precision)}, max_gradient_norm
-    )
-    return as_floats(metrics)
+    """Takes one step with the options of `run_step`, and waits for the values of its `loss` and `gradient_norm`."""
+    return as_floats(run_step(module, optimizer, batch, **options))[0]

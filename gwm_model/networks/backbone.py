@@ -86,7 +86,7 @@ class Backbone(nn.Module):
     def prepare_transformer(self) -> None:
         """Sets the patch stride, and removes the layers after the last feature.
 
-        They would have no gradient, which DistributedDataParallel refuses.
+        They would have no gradient.
         """
         embed, blocks = self.network.patch_embed, self.network.blocks
         if not all(0 <= block < len(blocks) for block in self.config.blocks):

@@ -3,12 +3,14 @@
     python infra/benchmarks/gpu.py [CASE ...] [--model MODEL]
 
 It first runs the README's `gwm prepare` and `gwm train`, unless `--model` names such a model. Each case then runs until
-its rate is steady. With GWM_EARLIER, that checkout's commands run too. Without a GPU, it gives the CPU time that is
-left when the network is free, and so the cores that a GPU needs; objects are then timed only with `--model`.
+its rate is steady; `flow` is that of `gwm prepare`, and has torchvision's RAFT beside it. With GWM_EARLIER, that
+checkout's commands run too. Without a GPU, it gives the CPU time that is left when the network is free, and so the
+cores that a GPU needs; objects are then timed only with `--model`.
 """
 
 import argparse
 import os
+import subprocess
 import sys
 import tempfile
 from collections.abc import Sequence
@@ -23,6 +25,7 @@ from steady_rate import Steady, steady_rate
 from gwm.common.torch_setup import usable_gpus
 
 PEER = Path(__file__).with_name("ray_data_way_on_gpu.py")
+FLOW_PEER = Path(__file__).with_name("flow_on_gpu.py")
 HOST_IMAGES = 32
 """The images of the chunk that is timed without a GPU."""
 
@@ -45,11 +48,18 @@ CASES = {
 }
 
 
-def trained_model(work: Path) -> str:
+def trained_model(work: Path, checkout: str | None = None) -> str:
     """Runs and times the README's first two commands."""
-    flow, model = work / "flow", work / "model"
+    folder = Path(tempfile.mkdtemp(dir=work))
+    flow, model = folder / "flow", folder / "model"
     for words in (("prepare", corpora.VIDEOS, flow, "max_frames=160"), ("train", flow, model)):
-        report("gpu", f"gwm {words[0]}, 160 frames", "seconds", measured("-m", "gwm", *words)[0])
+        seconds, _ = measured("-m", "gwm", *words, checkout=checkout)
+        report(
+            "gpu",
+            f"gwm {words[0]}, 160 frames",
+            "seconds of the earlier gwm" if checkout else "seconds",
+            seconds,
+        )
     return str(model)
 
 
@@ -95,6 +105,22 @@ def on_gpu(name: str, case: Case, model: str, work: Path) -> None:
         tell(name, "the earlier gwm", gwm_rate(case, model, work, EARLIER))
 
 
+def flow_on_gpu(work: Path) -> None:
+    subprocess.run([sys.executable, FLOW_PEER], check=True)  # in a process of its own, which frees the GPU
+    videos = inputs_of(corpora.FRAMES, corpora.FRAMES.num_images, work)
+    for checkout in (None, EARLIER) if EARLIER else (None,):
+        output = Path(tempfile.mkdtemp(dir=work))
+        command = [sys.executable, "-P", "-m", "gwm", "prepare", str(videos), str(output)]
+        steady = steady_rate(command, output / "shards", environment_of(checkout))
+        tell("flow", "the earlier gwm" if checkout else "gwm", steady)
+
+
+def flow_without_gpu(work: Path) -> None:
+    from host_time import flow_host_ms  # it imports torch
+
+    tell_host_time("flow", flow_host_ms(corpora.VIDEOS / "hike.mp4", work / "flow"))
+
+
 def without_gpu(name: str, case: Case, model: str, work: Path) -> None:
     from host_time import host_ms  # it imports torch
 
@@ -107,6 +133,10 @@ def without_gpu(name: str, case: Case, model: str, work: Path) -> None:
         tiles=1,
         chunk_images=HOST_IMAGES,
     )
+    tell_host_time(name, by_stage)
+
+
+def tell_host_time(name: str, by_stage: dict[str, float]) -> None:
     details: dict[str, Any] = rounded(**by_stage)
     report("gpu", name, "CPU ms an image beside a free network", sum(by_stage.values()), **details)
 
@@ -115,16 +145,22 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("cases", nargs="*", metavar="CASE", help=f"by default all: {', '.join(CASES)}")
+    names = [*CASES, "flow"]
+    parser.add_argument("cases", nargs="*", metavar="CASE", help=f"by default all: {', '.join(names)}")
     parser.add_argument("--model", help="a model of gwm train")
     given = parser.parse_args()
-    if unknown := [name for name in given.cases if name not in CASES]:
+    if unknown := [name for name in given.cases if name not in names]:
         parser.error(f"there is no case {unknown[0]}")
-    cases = {name: CASES[name] for name in given.cases or CASES}
+    names = given.cases or names
+    cases = {name: CASES[name] for name in names if name in CASES}
     with tempfile.TemporaryDirectory() as folder:
         work, model = Path(folder), given.model
         if usable_gpus() and not model and any(case.is_trained for case in cases.values()):
             model = trained_model(work)
+            if EARLIER:
+                trained_model(work, EARLIER)
+        if "flow" in names:
+            (flow_on_gpu if usable_gpus() else flow_without_gpu)(work)
         measure = on_gpu if usable_gpus() else without_gpu
         for name, case in cases.items():
             if model or not case.has_objects:

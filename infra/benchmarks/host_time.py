@@ -1,13 +1,13 @@
-"""The CPU time of `gwm segment` that is left when the network is free, which `gpu.py` reports where there is no GPU.
+"""The CPU time of a job that is left when the network is free, which `gpu.py` reports where there is no GPU.
 
-A chunk passes the stages as it does beside a GPU, packed into rows between them. The network runs on the tests'
+A unit passes the stages as it does beside a GPU, packed into rows between them. The network runs on the tests'
 pretended GPU, and the time inside its calls of torch is left out. So are Ray's and the timer's own time.
 """
 
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from importlib import import_module
 from pathlib import Path
@@ -21,9 +21,15 @@ from torch.overrides import TorchFunctionMode
 
 from gwm.commands.segment_plan import plan_segment
 from gwm.common import torch_setup
-from gwm.config import SegmentConfig
+from gwm.config import EstimateFlowConfig, PrepareConfig, SegmentConfig
 from gwm.engine import resources
 from gwm.engine.rows import as_row, rows_in, units_of
+from gwm.engine.stage import Stage
+from gwm.flow.decode_clip import DecodeClip
+from gwm.flow.estimate_flow import EstimateFlow
+from gwm.flow.job import begin_flow
+from gwm.flow.plan_clips import PlanClips
+from gwm.flow.write_flow_shard import WriteFlowShard
 from gwm.formats.input_index import Manifest
 from gwm.masks.job import stages_of
 from gwm.resume.to_do import JobInputs
@@ -69,29 +75,56 @@ def pretended_gpu() -> Iterator[None]:
         yield
 
 
-def host_ms(inputs: Path, output: Path, **options: Any) -> dict[str, float]:
-    """Returns each stage's CPU milliseconds for an image of the inputs' first chunk."""
+@contextmanager
+def _planning_for_a_gpu() -> Iterator[None]:
     cv2.setNumThreads(1)
     torch.set_num_threads(1)
-    config = SegmentConfig(
-        images=str(inputs), output=str(output), precision="float32", write_files=False, **options
-    )
     with (
         mock.patch.object(resources, "usable_gpus", return_value=1),
         mock.patch.object(torch_setup, "usable_gpus", return_value=1),
     ):
+        yield
+
+
+def _load(stages: Sequence[Stage[Any, Any]]) -> None:
+    for stage in stages:
+        with pretended_gpu():
+            stage.load("cuda" if stage.has_network else "cpu", 1)
+
+
+def host_ms(inputs: Path, output: Path, **options: Any) -> dict[str, float]:
+    """Returns each stage's CPU milliseconds for an image of the first chunk of `gwm segment`."""
+    config = SegmentConfig(
+        images=str(inputs), output=str(output), precision="float32", write_files=False, **options
+    )
+    with _planning_for_a_gpu():
         job_inputs = JobInputs(config)
         job = plan_segment(config, job_inputs).job.begin(job_inputs.root)
         plan, *stages = stages_of(job)
-        for stage in stages:
-            with pretended_gpu():
-                stage.load("cuda" if stage.has_network else "cpu", 1)
+        _load(stages)
     chunk, *_ = next(run for some in job_inputs.to_do(job.output, Manifest([])) for run in plan(some))
-    count = len(chunk.frame_index if chunk.is_video else chunk.names)
+    return _ms_by_stage(stages, chunk, len(chunk.frame_index if chunk.is_video else chunk.names))
+
+
+def flow_host_ms(video: Path, output: Path) -> dict[str, float]:
+    """Returns the same for a frame of the first clip of `gwm prepare`. To save time, RAFT makes only one update."""
+    options = EstimateFlowConfig(iterations=1, precision="float32")
+    config = PrepareConfig(videos=str(video), output=str(output), estimate_flow=options)
+    with _planning_for_a_gpu():
+        job_inputs = JobInputs(config)
+        job = begin_flow(config, job_inputs)
+        _load(stages := [DecodeClip(job), EstimateFlow(job), WriteFlowShard(job)])
+    clip, *_ = next(
+        run for some in job_inputs.to_do(job.output, Manifest([])) for run in PlanClips(job)(some)
+    )
+    return _ms_by_stage(stages, clip, len(clip.own_places))
+
+
+def _ms_by_stage(stages: Sequence[Stage[Any, Any]], first_unit: Any, count: int) -> dict[str, float]:
     timer_s = min(timer_seconds() for _ in range(ROUNDS))
     spent_ms: dict[str, list[float]] = defaultdict(list)
     for _ in range(ROUNDS):
-        table = as_row([chunk])
+        table = as_row([first_unit])
         for stage in stages:
             in_torch = TimeInTorch()
             with pretended_gpu() if stage.has_network else nullcontext():

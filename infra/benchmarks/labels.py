@@ -28,7 +28,8 @@ from gwm.config import TrainConfig
 from gwm.formats.flow_reader import FrameReader, open_flow_dataset
 from gwm.formats.model import fresh_segmenter
 from gwm.training.batches import BatchLoader, Share, without_bars
-from gwm.training.pseudo_labels import PseudoLabels
+from gwm.training.device_frames import KeptFrames
+from gwm.training.pseudo_labels import FrameToLabel, PseudoLabels
 from gwm.training.sample_cache import SampleCache, nameless_file
 from gwm_model.learning.labeller import NO_OPINION, FrameLabel
 from gwm_model.learning.training import TrainBatch
@@ -49,7 +50,7 @@ def cpu_ms(flow: str) -> float:
     for frame_id in range(reader.flow.num_frames):
         if (frame := reader.read(frame_id)).has_flow.any():
             given, began = without_bars(frame, config), time.process_time()
-            labels.label(frame_id, *given, prior)
+            labels.labels([FrameToLabel(frame_id, *given)], prior[None])
             seconds.append(time.process_time() - began)
     return 1000 * float(np.mean(seconds))
 
@@ -76,7 +77,7 @@ def frames_per_s(flow: str) -> float:
     label = FrameLabel(np.zeros(mask_size, np.int8), np.zeros(mask_size, np.bool_))
     stand_ins = {
         "device": torch.device("cuda"),
-        "backbone_pass": lambda _, sizes: [(torch.zeros(3, *size), []) for size in sizes],
+        "backbone_pass": lambda _, sizes: [(range(len(sizes)), torch.zeros(len(sizes), 3, *sizes[0]), [])],
         "frame_ids": lambda size, _: (
             [*range(start, start + size)] if start < NUM_BATCHES * size else [0] * size
             for start in range(0, 2**40, size)
@@ -84,7 +85,8 @@ def frames_per_s(flow: str) -> float:
     }
     vars(loader).update(stand_ins)
     with (
-        mock.patch("gwm.training.pseudo_labels.label_of_cues", return_value=label),
+        mock.patch("gwm.training.pseudo_labels.labels_of_cues", lambda cues, *_: [label] * len(cues)),
+        mock.patch("gwm.training.batches.KeptFrames", return_value=KeptFrames(torch.device("cpu"))),
         mock.patch.object(TrainBatch, "to", lambda batch, _: batch),
     ):
         print("ready", flush=True)

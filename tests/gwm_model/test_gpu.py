@@ -16,10 +16,10 @@ from gwm_model.export import export_program
 from gwm_model.learning.cuda_graphs import GraphedBackpropagation
 from gwm_model.learning.objective import training_loss
 from gwm_model.learning.pseudo_labels import NO_LABEL, SURE
+from gwm_model.learning.step_runner import backpropagate
 from gwm_model.learning.training import (
     SegmenterLoss,
     TrainBatch,
-    backpropagate,
     make_optimizer,
     train_step,
 )

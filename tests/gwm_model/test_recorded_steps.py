@@ -12,7 +12,8 @@ from gwm_model.flow.motion import motion_basis, unexplained_energy
 from gwm_model.learning import cuda_graphs
 from gwm_model.learning.cuda_graphs import GraphedBackpropagation
 from gwm_model.learning.pseudo_labels import NO_LABEL, SURE
-from gwm_model.learning.training import SegmenterLoss, TrainBatch, backpropagate
+from gwm_model.learning.step_runner import backpropagate
+from gwm_model.learning.training import SegmenterLoss, TrainBatch
 from gwm_model.networks.segmenter import Segmenter, build_segmenter
 from tests.helpers.taped_graphs import Tape, taped_graphs
 

@@ -197,7 +197,7 @@ def pretended_gpu() -> Iterator[Counter[str]]:
         )
         stack.enter_context(mock.patch.object(torch.autocast, "__init__", autocast_on_cpu))
         answers = {"is_available": True, "device_count": 1, "is_bf16_supported": True}
-        answers |= {"empty_cache": None, "is_current_stream_capturing": False}
+        answers |= {"empty_cache": None, "is_current_stream_capturing": False, "mem_get_info": (2**33, 2**33)}
         for name, answer in answers.items():
             stack.enter_context(mock.patch.object(torch.cuda, name, return_value=answer))
         stack.enter_context(mock.patch.object(torch.cuda, "synchronize", wait))

@@ -223,7 +223,7 @@ class OneProcess(loop.Ranks):
 
     def interrupt(self, config: TrainConfig, in_step: int) -> None:
         """Trains until the process is interrupted within a step."""
-        original, calls = loop.train_step, count(1)
+        original, calls = loop.run_step, count(1)
 
         def dies(*args: Any, **kwargs: Any) -> Any:
             if next(calls) == in_step:
@@ -231,7 +231,7 @@ class OneProcess(loop.Ranks):
             return original(*args, **kwargs)
 
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(loop, "train_step", dies)
+            patch.setattr(loop, "run_step", dies)
             with pytest.raises(KeyboardInterrupt):
                 self.train(config)
 

@@ -110,13 +110,13 @@ def run(root: str, capfd: pytest.CaptureFixture[str]) -> Run:
 @pytest.fixture
 def steps(monkeypatch: pytest.MonkeyPatch) -> list[dict[str, float]]:
     """The values of the training steps. Those after the sixth, which would show no more, only repeat it."""
-    train_step, taken = loop.train_step, list[dict[str, float]]()
+    run_step, taken = loop.run_step, list[dict[str, float]]()
 
     def step(*given: Any, **named: Any) -> dict[str, float]:
-        taken.append(train_step(*given, **named) if len(taken) < 6 else taken[-1])
+        taken.append(run_step(*given, **named) if len(taken) < 6 else taken[-1])
         return dict(taken[-1])
 
-    monkeypatch.setattr(loop, "train_step", step)
+    monkeypatch.setattr(loop, "run_step", step)
     return taken
 
 

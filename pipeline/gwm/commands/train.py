@@ -1,4 +1,4 @@
-"""gwm train: flow shards -> segmenter, with DistributedDataParallel on Ray Train."""
+"""gwm train: flow shards -> segmenter, data-parallel on Ray Train."""
 
 import time
 from collections.abc import Mapping, Sequence

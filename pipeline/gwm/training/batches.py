@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain, islice
 from types import MappingProxyType
-from typing import Literal, TypeVar
+from typing import TypeVar
 
 import cv2
 import joblib
@@ -25,20 +25,21 @@ from gwm.config import TrainConfig
 from gwm.formats.flow_reader import MAX_STEPS, FlowDataset, Frame, FrameReader
 from gwm.io.listing import in_order
 from gwm.roi import RegionsOfInterest
+from gwm.training.backbone_pass import BackbonePass
+from gwm.training.device_frames import DeviceFrame, KeptFrames
 from gwm.training.label_store import LabelStore
 from gwm.training.order import batches_of_one_shape
-from gwm.training.pseudo_labels import Cues, PseudoLabels
+from gwm.training.pseudo_labels import Cues, FrameToLabel, PseudoLabels
 from gwm.training.sample_cache import CachedFrame, SampleCache, nameless_file
 from gwm.training.shapes import MAX_SHAPES, FrameShapes, ShardShapes, Size, content_to_keep
 from gwm_model.config import ObjectiveConfig
 from gwm_model.cores import one_thread_each
-from gwm_model.devices.plan import Arithmetic
+from gwm_model.devices.transfer import download, upload_numbers
 from gwm_model.images import Image, batches_by_key
-from gwm_model.learning.labeller import prior_of, without_overlays
+from gwm_model.learning.labeller import priors_of, without_overlays
 from gwm_model.learning.motion_agreement import is_label_reliable
 from gwm_model.learning.pseudo_labels import NO_LABEL
 from gwm_model.learning.training import TrainBatch
-from gwm_model.networks.precision import autocast, inference_precision
 from gwm_model.networks.segmenter import Segmenter
 
 READERS = 16
@@ -49,7 +50,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Share:
-    """The part of each global batch that one DDP rank trains on."""
+    """The part of each global batch that one rank trains on."""
 
     rank: int = 0
     world_size: int = 1
@@ -121,13 +122,24 @@ class BatchLoader:
     def batches(self, batch_size: int, first_step: int, share: Share) -> Generator[TrainBatch]:
         """Yields the batches from `first_step` on; rank r of w takes frames r, r + w, ... of each global batch."""
         readers = ThreadPoolExecutor(num_readers(), thread_name_prefix="reader")
+        kept = KeptFrames(self.device)
+
+        def lacking(ids: list[int]) -> list[int]:
+            return [frame_id for frame_id in share.part(ids) if frame_id not in kept]
+
+        def on_device(ids: list[int], step: int, reads: Frames) -> TrainBatch:
+            new_ids = lacking(ids)
+            new = dict(zip(new_ids, map(kept.add, new_ids, self._load_samples(new_ids, reads)), strict=True))
+            frames = [new.get(frame_id) or kept[frame_id] for frame_id in share.part(ids)]
+            return self._stacked(share.part(ids), frames, step, slots=share.part(range(len(ids))))
+
         try:
             batch_ids = self.frame_ids(batch_size, first_step)
-            reads = ((ids, self.begin_reading(share.part(ids), readers)) for ids in batch_ids)
+            reads = ((ids, self.begin_reading(lacking(ids), readers)) for ids in batch_ids)
             num_batches_ahead = math.ceil(num_readers() * share.world_size / batch_size)
             numbered_reads = enumerate(drawn_ahead(reads, num_batches_ahead), first_step)
             batches: Generator[TrainBatch] = (
-                self.batch(ids, step, share, frames) for step, (ids, frames) in numbered_reads
+                on_device(ids, step, frames) for step, (ids, frames) in numbered_reads
             )
             if self.device.type != "cpu":
                 batches = made_ahead(batches)
@@ -193,17 +205,14 @@ class BatchLoader:
             self._cues[frame_id] = self.pseudo_labels(mask_size).cues(frame_id, picture, flows)
         return frame
 
-    def batch(
-        self, ids: list[int], step: int = 0, share: Share = ALL, frames: Frames = NO_FRAMES
-    ) -> TrainBatch:
-        """Returns one rank's part of a batch of one shape, on the CPU; reads any frame not prefetched in `frames`."""
+    def batch(self, ids: list[int], step: int = 0, share: Share = ALL) -> TrainBatch:
+        """Returns one rank's part of a batch of one shape, on the CPU."""
         rank_ids = share.part(ids)
-        samples = self._load_samples(rank_ids, frames)
-        return self._stacked(rank_ids, samples, step, slots=share.part(range(len(ids))))
+        return self._stacked(rank_ids, self._on_cpu(rank_ids), step, slots=share.part(range(len(ids))))
 
     def batch_by_shape(self, ids: Sequence[int]) -> list[tuple[list[int], TrainBatch]]:
         """Returns any frames as one batch for each shape, with their ids."""
-        samples = self._load_samples(ids, NO_FRAMES)
+        samples = self._on_cpu(ids)
         batches = []
         for rows in _rows_by_shape([sample.pseudo_label.shape for sample in samples]):
             batch_ids = [ids[row] for row in rows]
@@ -211,21 +220,28 @@ class BatchLoader:
             batches.append((batch_ids, batch))
         return batches
 
+    def _on_cpu(self, ids: Sequence[int]) -> list[DeviceFrame]:
+        return [DeviceFrame.of(sample, torch.device("cpu")) for sample in self._load_samples(ids, NO_FRAMES)]
+
     def _stacked(
-        self, ids: Sequence[int], samples: Sequence[CachedFrame], step: int, slots: Sequence[int]
+        self, ids: Sequence[int], samples: Sequence[DeviceFrame], step: int, slots: Sequence[int]
     ) -> TrainBatch:
         """Stacks samples of one shape into a batch; `slots` are their places in the step's global batch."""
-        flows = [self.shown_flow(sample, step, slot) for sample, slot in zip(samples, slots, strict=True)]
+        flows = [
+            sample.flow[gap]
+            for sample, slot in zip(samples, slots, strict=True)
+            for gap in self.shown_gaps(sample.has_flow, step, slot)
+        ]
         features_by_layer = zip(*(sample.features for sample in samples), strict=True)
         probe_weights = None
         if self.probe_weights is not None:
-            probe_weights = torch.from_numpy(self.probe_weights[self.videos_of(ids)])
+            probe_weights = upload_numbers(self.probe_weights[self.videos_of(ids)], flows[0].device)
         return TrainBatch(
-            images=_stack([sample.image for sample in samples]),
-            features=[_stack(maps) for maps in features_by_layer],
-            flow=_stack(flows),
+            images=torch.stack([sample.image for sample in samples]),
+            features=[torch.stack(maps) for maps in features_by_layer],
+            flow=torch.stack(flows).view(len(samples), -1, *flows[0].shape),
             progress=step / self.config.num_steps,
-            pseudo_labels=_stack([sample.pseudo_label for sample in samples]),
+            pseudo_labels=torch.stack([sample.pseudo_label for sample in samples]),
             probe_weights=probe_weights,
         )
 
@@ -264,22 +280,19 @@ class BatchLoader:
             self._reading.pop(frame_id, None)
             self._cues.pop(frame_id, None)
 
-    def shown_flow(
-        self, sample: CachedFrame, step: int, place: int
-    ) -> np.ndarray[tuple[int, ...], np.dtype[np.float16]]:
-        """Returns the flows [G, 2, H, W] on which a frame is trained, at index `place` of a step's global batch.
+    def shown_gaps(self, has_flow: npt.NDArray[np.bool_], step: int, place: int) -> list[int]:
+        """Returns the indices of the flows on which a frame is trained, at index `place` of a step's global batch.
 
         A missing gap repeats another, as zeros give no signal. `first_of_pair` draws two gaps, and takes the first.
         """
-        gaps = np.flatnonzero(sample.has_flow)
+        gaps = np.flatnonzero(has_flow)
         if not len(gaps):
             gaps = np.zeros(1, np.int64)
         if self.config.sampling.gaps == "first_of_pair":
             generator = np.random.default_rng([self.config.seed, step, place])
             pair = generator.choice(gaps, min(2, len(gaps)), replace=False)
-            return sample.flow[[pair.min()]]
-        repeated_gaps = np.resize(gaps, len(sample.flow))
-        return sample.flow[repeated_gaps]
+            return [int(pair.min())]
+        return [*map(int, np.resize(gaps, len(has_flow)))]
 
     def compute_samples(self, ids: Sequence[int], frames: Frames = NO_FRAMES) -> list[CachedFrame]:
         """Reads frames and computes their features, resized flow and pseudo-labels: batched on a GPU, threaded on CPUs.
@@ -305,54 +318,54 @@ class BatchLoader:
     def samples(self, frames: Sequence[Frame], ids: Sequence[int]) -> list[CachedFrame]:
         """Crops letterboxing, resizes frames, and computes their features and pseudo-labels."""
         contents = [content_to_keep(frame.image, self.config.objective) for frame in frames]
-        pictures = [content.crop(frame.image) for content, frame in zip(contents, frames, strict=True)]
-        samples = []
-        passes = self.backbone_pass(pictures, [*map(self.shard_shapes.input_size, ids)])
-        for frame, frame_id, content, (image, maps) in zip(frames, ids, contents, passes, strict=True):
-            stored_flow = content.crop_maps(frame.flow)
-            flow, label = self._flow_and_label(frame, frame_id, content.crop(frame.image), stored_flow, maps)
-            roi = self.region_of_interest(frame_id, frame)
-            if roi is not None:
-                flow, label = _restrict_to_roi(flow, label, roi)
-            sample = CachedFrame(
-                image=image.byte().cpu().numpy(),
-                # Contiguous as in the cache: from another layout a convolution computes other last bits.
-                features=[layer[0].half().cpu().contiguous().numpy() for layer in maps],
-                flow=flow.half().numpy(),
-                has_flow=frame.has_flow,
-                pseudo_label=label,
-            )
-            samples.append(sample)
-        return [self.reduced(sample) for sample in samples]
+        cropped = [
+            Frame(content.crop(frame.image), content.crop_maps(frame.flow), frame.has_flow)
+            for content, frame in zip(contents, frames, strict=True)
+        ]
+        pictures = [frame.image for frame in cropped]
+        by_row = {}
+        for rows, images, maps in self.backbone_pass(pictures, [*map(self.shard_shapes.input_size, ids)]):
+            targets = self._flows_and_labels([cropped[row] for row in rows], [ids[row] for row in rows], maps)
+            # Contiguous as in the cache: from another layout a convolution computes other last bits.
+            on_host = download([images.byte(), *(layer.half().contiguous() for layer in maps)])
+            for index, (row, (flow, label)) in enumerate(zip(rows, targets, strict=True)):
+                roi = self.region_of_interest(ids[row], frames[row])
+                loss_flow, loss_label = (flow, label) if roi is None else _restrict_to_roi(flow, label, roi)
+                image, *features = (tensor[index].numpy() for tensor in on_host)
+                by_row[row] = CachedFrame(
+                    image, features, loss_flow.half().numpy(), frames[row].has_flow, loss_label
+                )
+        return [self.reduced(by_row[row]) for row in range(len(frames))]
 
-    def _flow_and_label(
-        self,
-        frame: Frame,
-        frame_id: int,
-        picture: Image,
-        stored_flow: np.ndarray,
-        maps: Sequence[Tensor],
-    ) -> tuple[Tensor, np.ndarray]:
-        """Returns a frame's flow for the loss, and its pseudo-label, which is all NO_LABEL if nothing would use it.
+    def _flows_and_labels(
+        self, frames: Sequence[Frame], ids: Sequence[int], maps: Sequence[Tensor]
+    ) -> list[tuple[Tensor, np.ndarray]]:
+        """Returns each frame's flow for the loss, and its pseudo-label, which is all NO_LABEL if nothing would use it.
 
-        `picture` and `stored_flow` are the frame's without letterboxing, and `maps` are its backbone features.
+        The frames have one input size and no letterboxing, and `maps` are their backbone features.
         """
-        mask_size = self.shard_shapes.mask_size(frame_id)
-        flow = flow_for_loss(torch.from_numpy(stored_flow), mask_size, self.config.objective)
-        no_label = np.full(mask_size, NO_LABEL, np.int8)
-        if not self._may_need_label(frame, frame_id):
-            return flow, no_label
-        if not self._is_label_used(flow[torch.tensor(frame.has_flow)]):
-            return flow, no_label
-
-        prior = prior_of(self.general_probe, maps, mask_size)
-        label, is_overlay = self.pseudo_labels(mask_size).label(
-            frame_id, picture, stored_flow[frame.has_flow], prior, self._cues.get(frame_id)
-        )
-        is_on_mask_grid = flow.shape[2:] == is_overlay.shape  # an objective may have a size of its own
-        if self.segmenter.residual_head is not None and is_on_mask_grid:
-            flow = _with_camera_flow(flow, where=is_overlay)
-        return flow, label
+        mask_size = self.shard_shapes.mask_size(ids[0])
+        flows = [
+            flow_for_loss(torch.from_numpy(each.flow), mask_size, self.config.objective) for each in frames
+        ]
+        labels = [np.full(mask_size, NO_LABEL, np.int8) for _ in frames]
+        wanted = {
+            row: FrameToLabel(frame_id, frame.image, frame.flow[frame.has_flow], self._cues.get(frame_id))
+            for row, (frame, frame_id) in enumerate(zip(frames, ids, strict=True))
+            if self._may_need_label(frame, frame_id)
+            and self._is_label_used(flows[row][torch.tensor(frame.has_flow)])
+        }
+        if wanted:
+            priors = priors_of(self.general_probe, maps, mask_size, len(frames))[[*wanted]]
+            found = self.pseudo_labels(mask_size).labels([*wanted.values()], priors)
+            for row, (label, is_overlay) in zip(wanted, found, strict=True):
+                labels[row] = label
+                is_on_mask_grid = (
+                    flows[row].shape[2:] == is_overlay.shape
+                )  # an objective may have its own size
+                if self.segmenter.residual_head is not None and is_on_mask_grid:
+                    flows[row] = _with_camera_flow(flows[row], where=is_overlay)
+        return [*zip(flows, labels, strict=True)]
 
     def reduced(self, sample: CachedFrame) -> CachedFrame:
         """Returns a sample with the principal components of its features, if the head has them and they are fitted."""
@@ -396,33 +409,6 @@ class BatchLoader:
         return content_to_keep(frame.image, self.config.objective).crop_maps(is_inside.astype(np.float32))
 
 
-class BackbonePass:
-    """Resizes frames to their input size, and passes them through the backbone if that is frozen."""
-
-    def __init__(self, segmenter: Segmenter, config: TrainConfig) -> None:
-        self.segmenter = segmenter
-        self.device = next(segmenter.parameters()).device
-        self.precision: Literal["auto"] | Arithmetic = config.precision
-        if config.int8_features:
-            self.precision = inference_precision(segmenter, self.device, config.precision)
-
-    @torch.no_grad()
-    def __call__(self, pictures: Sequence[Image], sizes: Sequence[Size]) -> list[tuple[Tensor, list[Tensor]]]:
-        """Returns each resized image [3, h, w], rounded to 0..255, and a frozen backbone's maps as a batch of one."""
-        backbone = self.segmenter.backbone
-        by_row: dict[int, tuple[Tensor, list[Tensor]]] = {}
-        for rows in _rows_by_shape(sizes):
-            images = torch.cat([self._resized(pictures[row], sizes[row]) for row in rows])
-            with autocast(self.device, self.precision):
-                maps = self.segmenter.features(images / 255.0) if backbone and backbone.config.frozen else []
-            by_row |= {row: (images[index], maps_of_frame(maps, index)) for index, row in enumerate(rows)}
-        return [by_row[row] for row in range(len(pictures))]
-
-    def _resized(self, picture: Image, size: Size) -> Tensor:
-        pixels = torch.from_numpy(np.ascontiguousarray(picture.transpose(2, 0, 1)))[None].to(self.device)
-        return self.segmenter.resize(pixels, size).mul(255.0).round().clamp(0, 255)
-
-
 def _rows_by_shape(shapes: Sequence[tuple[int, ...]]) -> Iterator[list[int]]:
     """Yields the indices of the frames of each shape."""
     return batches_by_key(dict(enumerate(shapes)), len(shapes))
@@ -439,13 +425,9 @@ def maps_of_frame(maps: Sequence[Tensor], row: int) -> list[Tensor]:
     return [layer[row : row + 1] for layer in maps]
 
 
-def _stack(arrays: Sequence[np.ndarray]) -> Tensor:
-    return torch.from_numpy(np.stack(arrays))
-
-
 def _with_camera_flow(flow: Float[Tensor, "G 2 H W"], where: np.ndarray) -> Float[Tensor, "G 2 H W"]:
     """Replaces the flow of some pixels by the camera's, so that they train as background."""
-    return _stack([without_overlays(gap_flow, where) for gap_flow in flow.numpy()])
+    return torch.from_numpy(np.stack([without_overlays(gap_flow, where) for gap_flow in flow.numpy()]))
 
 
 def _restrict_to_roi(flow: Tensor, label: np.ndarray, roi: np.ndarray) -> tuple[Tensor, np.ndarray]:

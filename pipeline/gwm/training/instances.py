@@ -29,6 +29,7 @@ from gwm.training.instance_check import calibrate_head
 from gwm.training.instance_labels import InstanceLabeller, Labels, prefers_sam
 from gwm.training.log import Event
 from gwm.training.ranks import Ranks, gathered, summed
+from gwm.training.steps import Metrics
 from gwm.training.tile_check import MIN_J_GAIN, gain_of_tiles
 from gwm_model.cores import in_lists
 from gwm_model.detector.augmentation import VARIED_POSES, composite, scaled_composite
@@ -51,6 +52,7 @@ from gwm_model.detector.training import (
 from gwm_model.devices.plan import plan_for
 from gwm_model.images import anchor_positions, tile_zoom
 from gwm_model.inference.object_finder import default_finder
+from gwm_model.learning.optimisation import as_floats
 from gwm_model.networks.heads import joined
 from gwm_model.networks.precision import inference_precision
 from gwm_model.postprocessing.sam import Sam
@@ -176,11 +178,13 @@ class InstanceTraining:
                 self._report(number, samples_made=1.0, steps_taken=(step + 1 - start) / (stop - start))
             samples.clear()  # frees them before the next round's are made
 
-    def update(self, samples: SamplesBySlot) -> dict[str, float]:
+    def update(self, samples: SamplesBySlot) -> Metrics:
         """Updates the head once, and at the end of a round its prototypes; returns the loss and the gradient norm."""
-        if self._ending_round is not None:
-            self._learn_prototypes(samples, self._ending_round)
-        return self._trainer.step(self.state.step, samples)
+        if self._ending_round is None:
+            return self._trainer.step(self.state.step, samples)
+        self._learn_prototypes(samples, self._ending_round)
+        # With numbers, the loop reads all metrics, which the checkpoint of the next round must have.
+        return as_floats(self._trainer.step(self.state.step, samples))[0]
 
     def _learn_prototypes(self, samples: SamplesBySlot, round_number: int) -> None:
         """Fits the head's prototypes to the object patches in all ranks' samples of a round."""
@@ -235,13 +239,19 @@ class InstanceTraining:
             head.settings = HeadSettings.for_labels("sam2", calibration)
             head.add_prototypes(channels[-1])
         self._trainer = HeadTrainer(
-            head, self._loader.device, self.num_steps, config.batch_size, config.seed, FOR_NEW_SCENES
+            head,
+            self._loader.device,
+            self.num_steps,
+            config.batch_size,
+            config.seed,
+            FOR_NEW_SCENES,
+            backward=ranks.backpropagation(self._loader.device),
         )
         self._checkpoints = Checkpoints(self._folder)
         checkpoint, _ = ranks.newest_checkpoint(self._checkpoints)
         if checkpoint is not None:
             self.state = from_bytes(checkpoint.content, head, self._trainer.optimizer)
-        self._trainer.module = ranks.wrap(self._trainer.module)
+        ranks.share_weights(head)
 
     def _further_steps(self) -> int:
         """Returns the steps of the further rounds with SAM's labels, unless the user has given a total."""

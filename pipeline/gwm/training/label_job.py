@@ -25,7 +25,8 @@ from gwm.formats.checkpoints import CHECKPOINTS, Checkpoints, step_of
 from gwm.formats.flow_reader import FlowDataset, FrameReader
 from gwm.io import storage
 from gwm.resume.units import Timed
-from gwm.training.batches import BackbonePass, BatchLoader, without_bars
+from gwm.training.backbone_pass import BackbonePass
+from gwm.training.batches import BatchLoader, without_bars
 from gwm.training.gates import gate_frames
 from gwm.training.held_out import compared_frames
 from gwm.training.instances import num_rounds, round_frames
@@ -38,7 +39,7 @@ from gwm.training.steps import set_up_training
 from gwm.training.validation import validation_frames
 from gwm_model.cores import in_lists
 from gwm_model.images import Image
-from gwm_model.learning.labeller import label_of_cues, prior_of
+from gwm_model.learning.labeller import labels_of_cues, priors_of
 from gwm_model.networks.segmenter import Segmenter
 
 UNIT_FRAMES = 16
@@ -125,12 +126,13 @@ class LabelFrames(Stage[FramesToLabel, FramesToLabel]):
         batch_size = 1 if device.type == "cpu" else UNIT_FRAMES  # as in `BatchLoader`
         for batch_ids in in_lists(inputs, batch_size):
             pictures = [inputs[frame_id].picture for frame_id in batch_ids]
-            passes = self._backbone_pass(pictures, [inputs[frame_id].input_size for frame_id in batch_ids])
-            for frame_id, (_, maps) in zip(batch_ids, passes, strict=True):
-                mask_size = self._shapes.mask_size(inputs[frame_id].input_size)
-                prior = prior_of(self._segmenter.general_probe(), maps, mask_size)
-                label = label_of_cues(inputs[frame_id].cues, prior, device)
-                unit.labels[frame_id] = encode_label(label)
+            sizes = [inputs[frame_id].input_size for frame_id in batch_ids]
+            for rows, _, maps in self._backbone_pass(pictures, sizes):
+                ids = [batch_ids[row] for row in rows]
+                mask_size = self._shapes.mask_size(sizes[rows[0]])
+                priors = priors_of(self._segmenter.general_probe(), maps, mask_size, len(ids))
+                labels = labels_of_cues([inputs[frame_id].cues for frame_id in ids], priors, device)
+                unit.labels.update(zip(ids, map(encode_label, labels), strict=True))
         unit.cues = None
         yield unit
 

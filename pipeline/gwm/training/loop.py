@@ -32,17 +32,15 @@ from gwm.training.reduction import fit_background, fit_reduction
 from gwm.training.sample_cache import SampleCache, nameless_file
 from gwm.training.split import VideoSplit
 from gwm.training.starts import choose_start
-from gwm.training.steps import StepLoop, Trained, WorkerJob, is_due, mean_of_good
+from gwm.training.steps import Metrics, StepLoop, Trained, WorkerJob, is_due, mean_of_good
 from gwm.training.validation import Validation, evaluation_mode, regions_of
 from gwm_model import provenance
-from gwm_model.learning.cuda_graphs import GraphedBackpropagation
+from gwm_model.learning.step_runner import run_step
 from gwm_model.learning.training import (
     SegmenterLoss,
     TrainBatch,
-    backpropagate,
     learning_rate_at,
     make_optimizer,
-    train_step,
 )
 from gwm_model.networks.residual_maskformer import ResidualMaskFormer
 from gwm_model.networks.segmenter import Segmenter
@@ -138,13 +136,11 @@ class Rank(StepLoop):
         if device == "cpu":  # 7 % less time; on GPUs it was not measured
             self.segmenter.head.to(memory_format=torch.channels_last)
 
-        module = SegmenterLoss(self.segmenter, config.objective)
-        self.optimizer = make_optimizer(module, config.optimizer)
+        self.module = SegmenterLoss(self.segmenter, config.objective).train()
+        self.optimizer = make_optimizer(self.module, config.optimizer)
         self.state = self.restored_state()
-        self.module = ranks.wrap(module)
-        self.module.train()
-        is_single_gpu = self.share.world_size == 1 and device == "cuda"
-        self.backward = GraphedBackpropagation() if is_single_gpu else backpropagate
+        ranks.share_weights(self.module)
+        self.backward = ranks.backpropagation(torch.device(device))
 
         cache_file = ranks.cache_file(nameless_file(config.cache.directory))
         cache = SampleCache(cache_file, config.cache.max_bytes)
@@ -252,18 +248,18 @@ class Rank(StepLoop):
         appearance.learn([self.segmenter.compared_features(maps) for maps in features])
         return chain(first_batches, batches)
 
-    def update(self, batch: TrainBatch) -> dict[str, float]:
+    def update(self, batch: TrainBatch) -> Metrics:
         """Trains the segmenter on one batch; returns its metrics."""
         start_s = time.monotonic()
         values = self._train_on(batch, self.state.step, self.optimizer)
-        return values | {"step_s": time.monotonic() - start_s, "data_wait_s": start_s - self.idle_since_s}
+        return {**values, "step_s": time.monotonic() - start_s, "data_wait_s": start_s - self.idle_since_s}
 
-    def _train_on(self, batch: TrainBatch, step: int, optimizer: torch.optim.Optimizer) -> dict[str, float]:
+    def _train_on(self, batch: TrainBatch, step: int, optimizer: torch.optim.Optimizer) -> Metrics:
         """Takes a step with that step's learning rate and random numbers; returns its metrics."""
         config = self.config
         learning_rate = learning_rate_at(step, config.num_steps, config.optimizer)
         torch.manual_seed(step_seed(config.seed, step, self.share.rank))
-        values = train_step(
+        values = run_step(
             self.module,
             optimizer,
             batch,
@@ -272,7 +268,7 @@ class Rank(StepLoop):
             precision=config.precision,
             backward=self.backward,
         )
-        return values | {"learning_rate": learning_rate}
+        return {**values, "learning_rate": learning_rate}
 
     def after_step(self) -> None:
         """Logs metrics, renders a preview and saves a checkpoint when each is due. All ranks must call it each step."""
@@ -312,14 +308,15 @@ class Rank(StepLoop):
         if trained not in (None, self):
             return BAD_HEAD.format(self.config.max_bad_batches)
         state = self.state
-        last_batch_ids = next(self.loader.frame_ids(self.config.batch_size, state.step - 1))
+        last_step = self.last_bad_step or state.step
+        last_batch_ids = next(self.loader.frame_ids(self.config.batch_size, last_step - 1))
         sources = self.loader.flow.sources(last_batch_ids)
         named = ", ".join(sources[:SOURCES_NAMED])
         if len(sources) > SOURCES_NAMED:
             named += ", ..."
         return (
             f"{state.bad_batches} batches gave a loss or gradient that is not finite, more than "
-            f"max_bad_batches={self.config.max_bad_batches}; the last was step {state.step}, with frames of {named}: "
+            f"max_bad_batches={self.config.max_bad_batches}; the last was step {last_step}, with frames of {named}: "
             "look at these videos' flow, or if the loss rose before, train into another output with a lower "
             f"optimizer.learning_rate of gwm train (earlier checkpoints are kept in {self.checkpoints.url})."
         )

@@ -1,4 +1,4 @@
-"""Training on several workers or on a cluster: DistributedDataParallel on Ray Train."""
+"""Training on several workers or on a cluster: data-parallel on Ray Train."""
 
 import time
 from collections.abc import Iterator
@@ -10,7 +10,7 @@ from io import FileIO
 from itertools import count
 from threading import Event as Flag
 from threading import Thread
-from typing import Any, cast
+from typing import Any
 
 import ray
 import ray.train
@@ -18,10 +18,9 @@ from ray import cloudpickle
 from ray.exceptions import RayActorError
 from ray.train import FailureConfig, RunConfig, ScalingConfig
 from ray.train.collective import broadcast_from_rank_zero
-from ray.train.torch import TorchTrainer, prepare_model
+from ray.train.torch import TorchTrainer
 from ray.util.queue import Queue
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
-from torch.nn import Module
 
 from gwm.engine import ray_hooks
 from gwm.engine.failures import MAX_TRAIN_FAILURES, starts_again
@@ -86,20 +85,8 @@ class RayRanks(Ranks):
             Thread(target=mailbox.wait_for_request, args=[self._is_asked], daemon=True).start()
 
     def is_asked_to_stop(self) -> bool:
-        """Returns whether the driver was interrupted; only rank 0 is notified."""
-        return self._is_asked.is_set()
-
-    def wrap(self, module: Module) -> Module:
-        """Wraps the module in DistributedDataParallel if there are several ranks; steps exchange only gradients.
-
-        Buffers are either constant, and a hundred times as large as the gradients, or statistics that rank 0 writes.
-        """
-        if self.share.world_size == 1:
-            return module
-        wrapped: Any = prepare_model(module)
-        # The constructor's argument has other names in other versions of torch.
-        wrapped.broadcast_buffers = False
-        return cast("Module", wrapped)
+        """Returns whether the driver was interrupted, which only rank 0 is told; every rank must call this."""
+        return self.broadcast("stop" if self._is_asked.is_set() else None) is not None
 
     def broadcast(self, name: str | None) -> str | None:
         """Returns rank 0's value of `name`; every rank must call this."""

@@ -15,7 +15,7 @@ from gwm.common.errors import GwmError
 from gwm.config import TrainConfig
 from gwm.formats.flow_reader import FlowDataset, FrameReader
 from gwm.formats.model import builtin_segmenter
-from gwm.training.batches import BackbonePass
+from gwm.training.backbone_pass import BackbonePass
 from gwm.training.log import Event
 from gwm.training.shapes import content_to_keep
 from gwm_model.images import Image, anchor_positions
@@ -74,5 +74,5 @@ def fit_prior(
 def _features(backbone_pass: BackbonePass, picture: Image) -> Tensor:
     """Returns a picture's joined feature maps as a batch of one."""
     size = backbone_pass.segmenter.inputs().for_image(*picture.shape[:2])
-    ((_, maps),) = backbone_pass([picture], [size])
-    return joined(maps).float()
+    (passed,) = backbone_pass([picture], [size])
+    return joined(passed.maps).float()

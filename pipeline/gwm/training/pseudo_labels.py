@@ -1,6 +1,6 @@
 """Computes pseudo-labels, reading the other frames that a background needs; see `gwm_model/learning/labeller.py`."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from threading import Semaphore
 from typing import NamedTuple
@@ -16,7 +16,7 @@ from gwm.formats.flow_record import BACKGROUND, NEARBY, ContextFrame
 from gwm.training.label_store import LabelStore, encode_label
 from gwm_model.bars import find_content
 from gwm_model.images import Image, anchor_positions, decode_image, resize_image
-from gwm_model.learning.labeller import SCALE, FrameLabel, label_of_cues, motion_cues
+from gwm_model.learning.labeller import SCALE, FrameLabel, labels_of_cues, motion_cues
 from gwm_model.scene.alignment import alignment, keeps_view
 from gwm_model.scene.background import Background, Map, NumberedFrame, temporal_variation
 
@@ -31,6 +31,16 @@ CACHED_VIDEOS = 128
 
 Cues = npt.NDArray[np.float32]
 """The input channels of the pseudo-labelling network for one frame."""
+
+
+class FrameToLabel(NamedTuple):
+    """A frame with its available flows [G, 2, H, W], both without letterboxing."""
+
+    frame_id: int
+    picture: Image
+    flows: np.ndarray
+    cues: Cues | None = None
+    """They may have been computed ahead."""
 
 
 class _VideoSample(NamedTuple):
@@ -87,22 +97,25 @@ class PseudoLabels:
         self._cores = Semaphore(joblib.cpu_count())
         """Limits computing threads to the number of cores; more would only evict each other's data from CPU caches."""
 
-    def label(
-        self, frame_id: int, picture: Image, flows: np.ndarray, prior: Map, cues: Cues | None = None
-    ) -> FrameLabel:
-        """Returns a frame's pseudo-label from the store, or computes and stores it.
+    def labels(self, frames: Sequence[FrameToLabel], priors: npt.NDArray[np.float32]) -> list[FrameLabel]:
+        """Returns frames' pseudo-labels from the store. Those that it lacks are computed in one batch, and stored.
 
-        The `picture` and its available `flows` [G, 2, H, W] have no letterboxing. `prior` holds the built-in model's
-        logits, and `cues` may have been computed ahead.
+        `priors` holds the built-in model's logits for each frame.
         """
-        stored = self.store.get(frame_id, self.mask_size)
-        if stored is not None:
-            return stored
-        if cues is None:
-            cues = self.cues(frame_id, picture, flows)
-        label = label_of_cues(cues, prior, self.device)
-        self.store.add(frame_id, encode_label(label))
-        return label
+        stored = (self.store.get(frame.frame_id, self.mask_size) for frame in frames)
+        by_row = {row: label for row, label in enumerate(stored) if label is not None}
+        missing = {row: frame for row, frame in enumerate(frames) if row not in by_row}
+        if missing:
+            cues = [
+                self.cues(frame_id, picture, flows) if ahead is None else ahead
+                for frame_id, picture, flows, ahead in missing.values()
+            ]
+            for row, label in zip(
+                missing, labels_of_cues(cues, priors[[*missing]], self.device), strict=True
+            ):
+                self.store.add(frames[row].frame_id, encode_label(label))
+                by_row[row] = label
+        return [by_row[row] for row in range(len(frames))]
 
     def cues(self, frame_id: int, picture: Image, flows: np.ndarray) -> Cues:
         """Estimates a frame's background; returns the pseudo-labelling network's input channels, computed on a CPU."""

@@ -3,7 +3,7 @@
 import math
 import signal
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from threading import current_thread, main_thread
@@ -20,11 +20,15 @@ from gwm.formats.checkpoints import CHECKPOINTS, Checkpoints, TrainingState, fro
 from gwm.io import storage
 from gwm.training.log import Outbox
 from gwm.training.ranks import Ranks, mean_over_ranks
+from gwm_model.learning.optimisation import Scalar, as_floats
 
 LOOK_EVERY_STEPS = 10
-"""Steps between checks for a preemption notice; each check synchronises the ranks."""
+"""Steps between checks for a preemption notice, and on GPUs for a request to stop; each synchronises the ranks."""
 SECONDS_BETWEEN_EVENTS = 2.0
 """Minimum time between progress events; one step of a large network on a CPU takes about as long."""
+
+Metrics = Mapping[str, Scalar | float]
+"""The values of one step. Those that lie on a GPU are read only when they are logged or saved."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,7 +49,7 @@ class Trained(Protocol):
     state: TrainingState
     num_steps: int
 
-    def update(self, batch: Any, /) -> dict[str, float]:
+    def update(self, batch: Any, /) -> Metrics:
         """Updates the weights once; returns metrics, among them `gradient_norm`."""
 
     def write_checkpoint(self) -> None:
@@ -70,8 +74,10 @@ class StepLoop:
         self.must_stop = False
         self.idle_since_s = time.monotonic()
         """When this rank began to wait for its next batch."""
+        self.last_bad_step: int | None = None
+        self._unread: list[Metrics] = []
 
-    def update(self, batch: Any, /) -> dict[str, float]:
+    def update(self, batch: Any, /) -> Metrics:
         """Updates the weights once; returns metrics, among them `gradient_norm`."""
         raise NotImplementedError
 
@@ -126,23 +132,37 @@ class StepLoop:
 
     def _save_before_stopping(self, trained: Trained) -> None:
         """Writes a checkpoint and tells the driver, which may be waiting for it."""
+        self._read_metrics(trained.state)
         trained.write_checkpoint()
         self.tell({"saved": self.state.step})
 
     def step(self, batch: Any, trained: Trained | None = None) -> None:
-        """Trains on one batch, by default the loop's own network, and records its metrics, averaged over all ranks."""
+        """Trains on one batch, by default the loop's own network. On a GPU, it waits only if the step is logged."""
         trained = trained or self
-        values = trained.update(batch)
-        # A request to stop travels with the metrics, so that all ranks learn of it in the same step.
-        stop_request = {"stop": float(self.ranks.is_asked_to_stop())}
+        metrics = trained.update(batch)
+        self._unread.append(metrics)
         state = trained.state
         state.step += 1
-        if not math.isfinite(values["gradient_norm"]):
-            state.bad_batches += 1
-        means = mean_over_ranks(values | stop_request, self.share)
-        is_asked_to_stop = means.pop("stop") > 0
-        state.recent.append(means)
-        self.must_stop = is_asked_to_stop and state.step < trained.num_steps
+        is_on_gpu = any(isinstance(value, torch.Tensor) and value.is_cuda for value in metrics.values())
+        if not is_on_gpu or is_due(trained, self.config.log_every_steps):
+            self._read_metrics(state)
+        if not is_on_gpu or state.step % LOOK_EVERY_STEPS == 0:
+            self.must_stop = self.ranks.is_asked_to_stop() and state.step < trained.num_steps
+
+    def _read_metrics(self, state: TrainingState) -> None:
+        """Records the latest steps' metrics, averaged over all ranks, and counts their bad batches."""
+        if not self._unread:
+            return
+        began_s = time.monotonic()
+        steps = as_floats(*self._unread)
+        self._unread.clear()
+        if "step_s" in steps[-1]:  # a GPU may have had steps left to compute
+            steps[-1]["step_s"] += time.monotonic() - began_s
+        for step, values in enumerate(mean_over_ranks(steps, self.share), state.step - len(steps) + 1):
+            state.recent.append(values)
+            if not math.isfinite(values["gradient_norm"]):
+                state.bad_batches += 1
+                self.last_bad_step = step
 
     def log_if_due(self, more_values: Callable[[], dict[str, float]] = dict) -> None:
         """Reports progress, and every `log_every_steps` the mean of the recent metrics, with `more_values`."""
@@ -160,6 +180,7 @@ class StepLoop:
     def save_if_due(self, trained: Trained) -> None:
         """Writes a checkpoint at its interval, at the last step, and after a notice of preemption."""
         if self.is_preempted(trained.state.step) or is_due(trained, self.config.checkpoint_every_steps):
+            self._read_metrics(trained.state)
             trained.write_checkpoint()
         self.idle_since_s = time.monotonic()
 

@@ -12,7 +12,7 @@ from gwm_model.learning.labeller import (
     SCALE,
     WEIGHTS_FILE,
     FrameLabel,
-    label_of_cues,
+    labels_of_cues,
     motion_cues,
     without_overlays,
 )
@@ -76,9 +76,8 @@ def labelled(frames: np.ndarray, flows: np.ndarray, t: int, prior: np.ndarray = 
     timed = [*map(NumberedFrame, frames, range(NUM_FRAMES))]
     view = timed[NUM_FRAMES // 2]
     background = Background.around(view, timed, []).moved(alignment(view.picture, frames[t]))
-    return label_of_cues(
-        motion_cues(frames[t], background, temporal_variation(frames), flows[t : t + 1]), prior
-    )
+    frame_cues = motion_cues(frames[t], background, temporal_variation(frames), flows[t : t + 1])
+    return labels_of_cues([frame_cues], prior[None])[0]
 
 
 def moving(*given: object) -> np.ndarray:

@@ -286,7 +286,7 @@ def test_training_separates_what_moves() -> None:
     ],
 )
 def test_every_trained_parameter_has_a_gradient(config: SegmenterConfig) -> None:
-    """DistributedDataParallel stops at the second step otherwise."""
+    """Otherwise, the optimiser and the checkpoints would carry weights that never learn."""
     module = SegmenterLoss(build_segmenter(config), ObjectiveConfig()).train()
     train_step(
         module,

@@ -144,9 +144,9 @@ def test_a_run_goes_on_with_its_own_shards_while_the_flow_grows(
     later = shard.rename(tmp_path / shard.name)
     undisturbed = train(replace(config, output=str(tmp_path / "undisturbed")))
 
-    step, calls = loop.train_step, count()
+    step, calls = loop.run_step, count()
     with monkeypatch.context() as patch:
-        patch.setattr(loop, "train_step", lambda *a, **k: step(*a, **k) if next(calls) < 7 else sys.exit())
+        patch.setattr(loop, "run_step", lambda *a, **k: step(*a, **k) if next(calls) < 7 else sys.exit())
         with pytest.raises(SystemExit):
             train(config)
     later.rename(shard)

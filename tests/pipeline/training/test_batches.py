@@ -16,7 +16,7 @@ from gwm.config import SamplingConfig, TrainConfig
 from gwm.formats.flow_reader import Frame, FrameReader, open_flow_dataset
 from gwm.formats.model import fresh_segmenter
 from gwm.training.batches import BatchLoader, Share, flow_for_loss, made_ahead
-from gwm.training.sample_cache import CachedFrame, SampleCache, nameless_file
+from gwm.training.sample_cache import SampleCache, nameless_file
 from gwm_model.config import ObjectiveConfig, SegmenterConfig
 from gwm_model.learning.training import TrainBatch
 from gwm_model.networks import precision
@@ -48,9 +48,7 @@ def test_all_gaps_teach_at_once_or_one_that_is_drawn_as_in_the_published_code(
     gaps: str, has_flow: list[bool], expected: list[float], make_loader
 ) -> None:
     loader = make_loader(sampling=SamplingConfig(gaps=gaps))
-    flow = np.broadcast_to(np.arange(4, dtype=np.float16)[:, None, None, None], (4, 2, 1, 1))
-    sample = CachedFrame(np.zeros((3, 1, 1), np.uint8), [], flow, np.array(has_flow))
-    shown = [loader.shown_flow(sample, step, 0)[:, 0, 0, 0].astype(int) for step in range(3000)]
+    shown = [loader.shown_gaps(np.array(has_flow), step, 0) for step in range(3000)]
     assert np.bincount(np.concatenate(shown), minlength=4) / 3000 == pytest.approx(expected, abs=0.04)
 
 

@@ -88,13 +88,13 @@ def assert_learned_alike(config: TrainConfig, expected: TrainConfig) -> None:
 def test_on_the_pretended_gpu(on_cpu: TrainConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     place = TrainPlacement(train_worker=WorkerPlacement(num_cpus=0.5, num_gpus=1))
     config = replace(on_cpu, output=str(tmp_path / "model"), placement=place)
-    pseudo_label, labels = PseudoLabels.label, []
+    pseudo_labels, labels = PseudoLabels.labels, []
 
     def noted(*args: Any) -> Any:
-        labels.append(label := pseudo_label(*args))
-        return label
+        labels.extend(found := pseudo_labels(*args))
+        return found
 
-    monkeypatch.setattr(PseudoLabels, "label", noted)
+    monkeypatch.setattr(PseudoLabels, "labels", noted)
     monkeypatch.setattr(torch_setup, "usable_gpus", lambda: 1)
     monkeypatch.setattr("gwm.engine.resources.usable_gpus", lambda: 1)
     monkeypatch.setitem(sys.modules, "ray", None)

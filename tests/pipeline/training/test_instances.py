@@ -1,6 +1,7 @@
 """`gwm train` adds an instance head to the default model: the same one however the training is run or interrupted."""
 
 import filecmp
+import json
 import signal
 import subprocess
 import sys
@@ -10,6 +11,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import cloudpickle
 import numpy as np
 import pytest
 import torch
@@ -23,11 +25,12 @@ from gwm.config import ReportConfig, TrainConfig
 from gwm.extras.demo.scenes import render_scene, write_video
 from gwm.tracking.mlflow_logger import MlflowLogger
 from gwm.training import gates, instance_labels, instances
+from gwm.training.ranks import Ranks
 from gwm_model import load_object_finder
 from gwm_model.detector.loss import InstanceLoss
 from gwm_model.detector.network import InstanceHead
 from gwm_model.postprocessing.sam import Sam
-from tests.helpers import default_model
+from tests.helpers import default_model, gpu_training
 from tests.helpers.pretended_gpu import pretended_gpu
 from tests.helpers.stages import StagesOfPrepare
 from tests.helpers.trainings import no_sam
@@ -198,7 +201,7 @@ def test_bad_batches_of_the_head_end_the_training(
     trained: TrainConfig, tmp_path: Path, without_ray: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        InstanceLoss, "forward", lambda self, maps, _: self.head(maps).distances.sum() * torch.nan
+        InstanceLoss, "forward", lambda self, batch: self.head(batch.features).distances.sum() * torch.nan
     )
     with pytest.raises(GwmError, match=r"max_bad_batches=2 .* instance head"):
         train(replace(trained, output=str(tmp_path / "model"), max_bad_batches=2))
@@ -272,3 +275,26 @@ def test_on_the_pretended_gpu(
         (found,) = finder.segment([render_scene(0, **SIZE).frames[0]], [(64, 96)])
     assert found.instances is not None
     assert_alike(config, taught)
+
+
+@pytest.mark.slow
+def test_two_gpus_replay_the_steps_of_both_heads_and_learn_the_weights_of_one(
+    trained: TrainConfig, tmp_path: Path, without_ray: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    alone, together = (replace(trained, output=str(tmp_path / name)) for name in ("alone", "together"))
+    gpu_training.train_on_gpu(gpu_training.job_of(alone), Ranks())
+    job = cloudpickle.dumps(gpu_training.job_of(together))
+    torch.multiprocessing.spawn(gpu_training.as_worker, (job, tmp_path), nprocs=2)
+    for rank in range(2):
+        steps = json.loads((tmp_path / f"{rank}.json").read_text())
+        assert {step["is_head"] for step in steps} == {False, True}
+        gpu_training.assert_replayed_without_waits(steps)
+    torch.testing.assert_close(
+        *(weights(each, of_head=True) for each in (together, alone)), rtol=0, atol=1e-3
+    )
+    # Adam turns the rounding of the segmenter's gradients of zero into whole steps, so its losses are compared.
+    found, expected = (
+        json.loads(Path(each.output, "metrics.json").read_text())[-1] for each in (together, alone)
+    )
+    assert found["loss"] == pytest.approx(expected["loss"], rel=5e-3)

@@ -52,7 +52,7 @@ def steps_saved(config: TrainConfig) -> list[int]:
 
 def terminate_in_step(config: TrainConfig, step: int) -> None:
     """Sends this process SIGTERM in the middle of a step."""
-    original, calls = loop.train_step, []
+    original, calls = loop.run_step, []
 
     def terminated(*args: Any, **kwargs: Any) -> Any:
         calls.append(0)
@@ -61,7 +61,7 @@ def terminate_in_step(config: TrainConfig, step: int) -> None:
         return original(*args, **kwargs)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(loop, "train_step", terminated)
+        patch.setattr(loop, "run_step", terminated)
         assert main(["train", *words_of(config)]) == 130
 
 

@@ -108,11 +108,11 @@ def test_validation_images_change_no_weight_and_a_resumed_training_ends_alike(
 ) -> None:
     config, step, calls = (
         replace(trained, output=str(tmp_path), validation=None),
-        loop.train_step,
+        loop.run_step,
         iter(range(99)),
     )
     with monkeypatch.context() as patch:
-        patch.setattr(loop, "train_step", lambda *a, **k: step(*a, **k) if next(calls) < 10 else sys.exit())
+        patch.setattr(loop, "run_step", lambda *a, **k: step(*a, **k) if next(calls) < 10 else sys.exit())
         with pytest.raises(SystemExit):
             train(config)
     assert "validation" not in train(config)
@@ -124,14 +124,14 @@ def test_with_many_videos_the_validated_ones_never_enter_training(
     trained: TrainConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(split, "MANY_VIDEOS", NUM_VIDEOS)
-    batch, seen = BatchLoader.batch, set[str]()
+    batch, seen = BatchLoader._stacked, set[str]()
 
-    def noted(loader: BatchLoader, ids: list[int], *others: Any) -> Any:
+    def noted(loader: BatchLoader, ids: list[int], *others: Any, **named: Any) -> Any:
         if loader.probe_weights is not None:  # the loader of the training and its gates
             seen.update(loader.flow.sources(ids))
-        return batch(loader, ids, *others)
+        return batch(loader, ids, *others, **named)
 
-    monkeypatch.setattr(BatchLoader, "batch", noted)
+    monkeypatch.setattr(BatchLoader, "_stacked", noted)
     summary = train(replace(trained, output=str(tmp_path), validation=None, num_steps=4))
     validated = read_comparison(str(tmp_path)).videos.keys()
     assert (len(validated), len(seen), summary["held_out"]["is_cross_validated"]) == (

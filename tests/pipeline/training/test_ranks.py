@@ -8,7 +8,6 @@ import time
 from dataclasses import replace
 from pathlib import Path
 from threading import Thread
-from unittest.mock import Mock
 
 import psutil
 import pytest
@@ -88,27 +87,6 @@ def test_two_ranks_skip_the_same_bad_batches(
     assert not Path(together.output, "segmenter.json").exists()
     expected = {int(entry["step"]): entry["loss"] for entry in alone.history[: bad[-1]] if "loss" in entry}
     assert dict(tracked_losses(together, "FAILED")) == pytest.approx(expected, rel=1e-3)
-
-
-def test_a_step_sends_no_buffers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One rank is enough, as DistributedDataParallel broadcasts whatever the number of ranks."""
-    import torch
-
-    from gwm.training import on_ray
-
-    monkeypatch.setattr(on_ray, "prepare_model", torch.nn.parallel.DistributedDataParallel)
-    monkeypatch.setattr("ray.train.get_context", lambda: Mock(get_world_size=lambda: 2))
-    torch.distributed.init_process_group("gloo", f"file://{tmp_path}/store", rank=0, world_size=1)
-    try:
-        module = torch.nn.BatchNorm1d(2)
-        usual, own = on_ray.prepare_model(module), on_ray.RayRanks().wrap(module)
-        monkeypatch.setattr(torch.distributed, "_broadcast_coalesced", sent := Mock())
-        own(torch.ones(2, 2))
-        assert not sent.called
-        usual(torch.ones(2, 2))
-        assert sent.called
-    finally:
-        torch.distributed.destroy_process_group()
 
 
 MACHINE_IS_TAKEN_AWAY = """

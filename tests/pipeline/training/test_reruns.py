@@ -48,7 +48,7 @@ def add_still(folder: Path, name: str) -> Path:
 
 def interrupt(config: TrainConfig) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(loop, "train_step", Mock(side_effect=SystemExit))
+        patch.setattr(loop, "run_step", Mock(side_effect=SystemExit))
         with pytest.raises(SystemExit):
             train(config)
 

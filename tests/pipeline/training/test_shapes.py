@@ -120,7 +120,6 @@ def test_with_twelve_shapes_the_pretended_gpu_replays_every_step(
     )
     monkeypatch.setattr(torch_setup, "usable_gpus", lambda: 1)
     monkeypatch.setattr(cuda_graphs, "WARMUP_STEPS", 1)
-    monkeypatch.setattr(cuda_graphs, "SELF_TRAINING_FROM", 0.0)
     monkeypatch.setattr("gwm_model.learning.training.SELF_TRAINING_FROM", 0.0)
     monkeypatch.setattr("gwm.training.validation.MAX_HELD_OUT_FRAMES", 0)
     with pretended_gpu(), taped_graphs() as tapes:

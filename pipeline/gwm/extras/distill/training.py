@@ -110,7 +110,7 @@ class DetectorRank(StepLoop):
             share_batch_norm(self._network)
         self._optimizer = make_optimizer(self._network)
         self.state = self.restore(self._network, self._optimizer)
-        self._module = ranks.wrap(self._network).train()
+        ranks.share_weights(self._network.train())
         self._interim_step = int(job.data.left_out_share * self.num_steps)
         pieces, examples, left_out, *_ = job.data
         piece_px = min(PIECE_PX, round(SPARE_RESOLUTION * pieces.pyramid.side_px))
@@ -154,7 +154,14 @@ class DetectorRank(StepLoop):
         if self._job.data.left_out and self.state.step == self._interim_step:
             self.write_detector(INTERIM)
         began_s = time.monotonic()
-        values = train_step(self._module, self._optimizer, batch, self.state.step, self.num_steps)
+        values = train_step(
+            self._network,
+            self._optimizer,
+            batch,
+            self.state.step,
+            self.num_steps,
+            self.ranks.average_gradients,
+        )
         return values | {"step_s": time.monotonic() - began_s, "data_wait_s": began_s - self.idle_since_s}
 
     def after_step(self) -> None:

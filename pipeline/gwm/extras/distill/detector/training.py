@@ -1,5 +1,6 @@
 """The compact detector's training step, and the tuned values of its optimiser."""
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -48,9 +49,14 @@ def make_optimizer(network: CompactNetwork) -> torch.optim.Optimizer:
 
 
 def train_step(
-    network: nn.Module, optimizer: torch.optim.Optimizer, batch: Batch, step: int, num_steps: int
+    network: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    batch: Batch,
+    step: int,
+    num_steps: int,
+    average_gradients: Callable[[nn.Module], None] = lambda _: None,
 ) -> dict[str, float]:
-    """Trains a network, which DDP may have wrapped, on one batch; returns the batch's metrics."""
+    """Trains a network on one batch, with the mean of all ranks' gradients; returns the batch's metrics."""
     device = next(network.parameters()).device
     batch = batch.to(device)
 
@@ -59,6 +65,7 @@ def train_step(
             cells = network(batch.images.permute(0, 3, 1, 2))
         terms = losses(cells, batch)
         set_gradients(network, terms["loss"])
+        average_gradients(network)
         return terms
 
     learning_rate = linear_schedule(
@@ -70,4 +77,4 @@ def train_step(
     )
     set_learning_rate(optimizer, learning_rate)
     metrics = update_weights(network, optimizer, forward_backward, TRAINING.max_gradient_norm)
-    return {**as_floats(metrics), "learning_rate": learning_rate}
+    return {**as_floats(metrics)[0], "learning_rate": learning_rate}

@@ -9,7 +9,6 @@ import pytest
 import torch
 import torch.distributed
 import torch.multiprocessing
-from torch.nn.parallel import DistributedDataParallel
 
 from gwm.extras.distill.detector.loss import Batch, losses
 from gwm.extras.distill.detector.network import CompactNetwork
@@ -18,6 +17,8 @@ from gwm.extras.distill.detector.recipes import LIGHT
 from gwm.extras.distill.detector.sampling import CropSampler, PieceEntry
 from gwm.extras.distill.detector.scale import Pyramid, choose_pyramid
 from gwm.extras.distill.detector.workers import share_batch_norm
+from gwm.training.batches import Share
+from gwm.training.ranks import Ranks
 from gwm_model.detector.labels.image import LabelledImage
 from tests.helpers.street import street, walkers
 
@@ -34,13 +35,15 @@ def piece_at(time: int) -> Piece:
 def gradients_and_statistics(rank: int, num_workers: int) -> dict[str, torch.Tensor]:
     """Takes one rank's part of a batch through the network."""
     torch.manual_seed(0)
-    network = module = CompactNetwork(recipe=LIGHT).train()
+    network = CompactNetwork(recipe=LIGHT).train()
     if num_workers > 1:
         share_batch_norm(network)
-        module = DistributedDataParallel(network.train())
     sampler = CropSampler([PieceEntry.of("0", piece_at(0))], [], lambda _: piece_at(0), 64)
     batch = Batch.of([sampler.crop([place]) for place in range(rank, BATCH_SIZE, num_workers)])
-    losses(module(batch.images.permute(0, 3, 1, 2)), batch)["loss"].backward()
+    losses(network.train()(batch.images.permute(0, 3, 1, 2)), batch)["loss"].backward()
+    ranks = Ranks()
+    ranks.share = Share(rank=rank, world_size=num_workers)
+    ranks.average_gradients(network)
     gradients = [weight.grad.flatten() for weight in network.parameters() if weight.requires_grad]
     statistics = [value.flatten() for name, value in network.named_buffers() if "running" in name]
     return {"gradients": torch.cat(gradients), "statistics": torch.cat(statistics)}
