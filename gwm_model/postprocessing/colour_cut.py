@@ -47,10 +47,12 @@ MIN_MEAN_SQUARE = 255**-2
 
 
 def resized(images: Images, size_px: tuple[int, int]) -> Images:
-    """Resizes images about as sharply as area averaging does."""
+    """Resizes images as `resize_image` does: about as sharply as area averaging, and when they grow, bicubically."""
     if images.shape[2:] == size_px:
         return images
-    return F.interpolate(images, size_px, mode="bicubic", antialias=True).clamp_(0, 1)
+    shrinks = size_px[0] <= images.shape[2] and size_px[1] <= images.shape[3]
+    # With antialiasing, torch takes a softer kernel, which lowers the probability of small, faint objects.
+    return F.interpolate(images, size_px, mode="bicubic", antialias=shrinks).clamp_(0, 1)
 
 
 def along_colours(probability: Plane, images: Images, config: RefineConfig = ALL_STEPS) -> Plane:

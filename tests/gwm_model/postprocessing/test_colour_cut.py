@@ -3,6 +3,7 @@ import numpy as np
 import pytest
 import torch
 
+from gwm_model.images import resize_image
 from gwm_model.postprocessing import colour_cut
 from gwm_model.postprocessing.pieces import without_minor_pieces
 from gwm_model.postprocessing.upsampling import as_batch
@@ -98,3 +99,9 @@ def test_specks_and_pinholes_go_and_small_objects_stay() -> None:
     found[50:52, 50:52] = 0
     assert np.array_equal(without_specks(found), wanted)
     assert not without_specks(np.zeros((9, 9), np.uint8)).any()
+
+
+def test_frames_are_enlarged_as_sharply_as_still_images() -> None:
+    picture = np.random.default_rng(0).integers(60, 200, (24, 43, 3), np.uint8)
+    enlarged = 255 * colour_cut.resized(as_batch(picture), (28, 56))
+    assert (enlarged - 255 * as_batch(resize_image(picture, 28, 56))).abs().max() < 1
