@@ -69,6 +69,8 @@ COUNT = re.compile(r"\d{1,12}(?:\.\d{1,2}|\.\d{4,}|(?:\.\d*)?[eE]\+?\d\d?)?")
 """Matches frames and milliseconds, also as pandas and NumPy write them, but not 1.000, which may be a thousand."""
 THOUSANDS = re.compile(r"[1-9]\d{0,2},\d{3}")
 """Matches seconds such as 1,200, whose comma may be a decimal one, or may separate thousands."""
+GROUPED = re.compile(r"[1-9]\d{0,2}(?P<mark>[,.\s])\d{3}(?:(?!(?P=mark))[.,]\d+|(?<=\s\d{3}))")
+"""Matches numbers whose mark surely separates thousands, as spreadsheets show them: 1,200.5, 1.200,5 and 1 200."""
 FORMS: Mapping[Unit, str] = {
     "seconds": "seconds without a mark between thousands, or HH:MM:SS.mmm",
     "milliseconds": "milliseconds without a mark between thousands",
@@ -205,7 +207,8 @@ def _say_used(which: str, unit: Unit) -> None:
 def _number(cell: object, column: _Column, has_decimal_commas: bool) -> float:
     """Parses a cell, which may have a decimal comma. Raises _BadClipError if it is invalid or ambiguous."""
     written = str(cell).strip()
-    text = written.replace(",", ".")
+    grouped = GROUPED.fullmatch(written)
+    text = (written.replace(grouped["mark"], "") if grouped else written).replace(",", ".")
     if column.unit == "seconds":
         if re.fullmatch(TIME, text) and (has_decimal_commas or not THOUSANDS.fullmatch(written)):
             return _seconds(text)

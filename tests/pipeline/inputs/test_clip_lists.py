@@ -136,6 +136,12 @@ def test_each_bad_time_fails_by_itself_with_its_row_and_value(folder: Path) -> N
     assert recording_of(wrong.name) == "a.mp4"
 
 
+@pytest.mark.parametrize("start", ["1,200.5", "1.200,5", "1\N{NO-BREAK SPACE}200,5"])
+def test_a_mark_that_can_only_separate_thousands_is_read(start: str, folder: Path) -> None:
+    put(folder, {"a.csv": f'path,start,end\na.mp4,"{start}",1 202\n'})
+    assert [clip.span_s for clip in find_images(str(folder / "a.csv"))] == [(1200.5, 1202)]
+
+
 def test_a_comma_is_a_decimal_one_in_a_list_with_semicolons(folder: Path) -> None:
     put(folder, {"a.csv": "path;start;end\na.mp4;1,200;12,345\n"})
     assert [clip.span_s for clip in find_images(str(folder / "a.csv"))] == [(1.2, 12.345)]
