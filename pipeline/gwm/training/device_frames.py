@@ -27,9 +27,10 @@ class DeviceFrame:
     @staticmethod
     def of(sample: CachedFrame, device: torch.device) -> "DeviceFrame":
         """Starts to copy a frame to a GPU. For the CPU, it shares the frame's memory."""
-        image, flow, _, pseudo_label, *features = (
+        arrays: list[np.ndarray] = [sample.image, sample.flow, sample.pseudo_label, *sample.features]
+        image, flow, pseudo_label, *features = (
             torch.from_numpy(array) if device.type == "cpu" else upload([array], device)[0]
-            for array in sample.arrays()
+            for array in arrays
         )
         return DeviceFrame(image, flow, pseudo_label, features, sample.has_flow)
 
