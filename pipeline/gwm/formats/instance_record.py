@@ -44,7 +44,7 @@ class InstanceRecord:
     tile_scores: Sequence[tuple[int, float]] = ()
     """The numbers of tiles that were tried on held-out frames, each with its AP50 there."""
     mask_gain_of_tiles: float | None = None
-    """How much the chosen tiles raise the J of held-out frames' masks against their pseudo-labels; None without tiles."""
+    """How much the chosen tiles raise the J of held-out frames against their pseudo-labels; None without tiles."""
 
     @staticmethod
     def of_comparison(

@@ -73,5 +73,5 @@ def test_the_description_and_the_record_of_a_model_of_043925b6_are_read() -> Non
     description = json.loads((folder / "segmenter.json").read_text())
     settings = HeadSettings.from_description(description)
     assert read_description(folder).config.architecture == "residual"
-    assert settings.description()["calibration"] == description["calibration"]
+    assert settings.description()["calibration"] == description["calibration"] | {"tiles_improve_mask": True}
     assert settings.labels == read_instance_record(str(folder)).labels == "components"

@@ -235,6 +235,7 @@ MAY_TOUCH_FILES = {
     "pipeline/gwm/formats/ownership/__init__.py": "the guard",
     "pipeline/gwm/cli/jobs.py": "a new temporary folder",
     "pipeline/gwm/engine/feed.py": "a new temporary folder",
+    "pipeline/gwm/extras/export/tars.py:_samples": "a new temporary folder",
     "pipeline/gwm/extras/render/write_overlay.py:_add_sound": "beside the half-written file of its caller",
     "gwm_model/networks/weights.py:read_weights": "its own failed download",
     "gwm_model/networks/general.py": "the built-in model, for the script that trains it",
