@@ -136,10 +136,12 @@ def test_a_failed_video_is_never_reported_as_empty(capsys):
     record("new.mp4", "....")
     untrusted = dict.fromkeys(("unread.mp4", "a.tar/unread.mp4", "frames"), "failed")
     untrusted |= dict.fromkeys(("half.mp4", "grown.mp4", "new.mp4"), "unfinished")
-    assert statuses() == untrusted | {"seen.mp4": "events", "still.mp4": "empty", "a.tar/still.mp4": "empty"}
+    assert main(["export", "masks", "videos.csv"]) not in (DONE, PARTIAL)  # it has lost a shard
+    trusted = {"seen.mp4": "events", "still.mp4": "empty", "a.tar/still.mp4": "empty"}
+    assert statuses("allow_unfinished=true") == untrusted | trusted
     for words in (["events.csv"], ["tracks.parquet"], ["objects.csv"], ["mot", "format=mot"]):
         capsys.readouterr()
-        assert main(["export", "masks", *words]) == PARTIAL
+        assert main(["export", "masks", *words, "allow_unfinished=true"]) == PARTIAL
         said = capsys.readouterr().err
         assert all(f"{name} ({status})" in said for name, status in untrusted.items())
 
@@ -251,7 +253,8 @@ def test_exports_start_from_the_options_of_their_job(capsys):
     assert len(gwm.events("masks", events={"max_pause_s": 1})) == 2
     assert exported("events.csv", "clock_start", "clock.from_names=false") == [""]
 
-    shutil.copytree("videos", "more")
+    Path("more").mkdir()  # a copy of the first folder would count as the same job
+    record("other.mkv", "x" * 6).rename("more/03-04-2026_143000.mkv")
     assert (
         main(["segment", "more", "masks", "model=model", "fast_path=false", "clock.pattern=%d-%m-%Y_%H%M%S"])
         == DONE
