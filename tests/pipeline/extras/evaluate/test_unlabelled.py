@@ -171,11 +171,12 @@ def test_objects_and_classes_are_compared_where_the_masks_are_the_same(evaluate:
         classes = [class_name for _, class_name in objects]
         return replace(row, object_classes=classes, object_class_ids=[0] * len(objects))
 
+    classes = json.dumps([[0, "cat"], [1, "dog"]])
     cat, dog = (drawn(NEAR), "cat"), (drawn(FAR), "dog")
     new = [found("same.png", dog, cat), found("none.png"), found("class.png", cat, (drawn(FAR), "cat"))]
     old = [found("same.png", cat, dog), found("none.png"), found("class.png", cat, dog)]
-    Masks(Path("new"), [*new, found("split.png", cat, dog)], classes=["cat", "dog"])
-    Masks(Path("old"), [*old, found("split.png", (drawn(NEAR, FAR), "cat"))], classes=["cat", "dog"])
+    Masks(Path("new"), [*new, found("split.png", cat, dog)], model_classes=classes)
+    Masks(Path("old"), [*old, found("split.png", (drawn(NEAR, FAR), "cat"))], model_classes=classes)
     summary = evaluate("new/masks", "old/masks")
     assert (summary["agreement"], summary["other_objects"], summary["other_classes"]) == (1, 1, 1)
     rows = pq.read_table("scores/scores.parquet").to_pylist()
