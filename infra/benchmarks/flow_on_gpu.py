@@ -43,7 +43,7 @@ def _torchvision(network: torch.nn.Module, frames: np.ndarray, batch_size: int, 
     images = torch.from_numpy(frames).to("cuda") / 127.5 - 1
     first, second = torch.cat([images[:-1], images[1:]]), torch.cat([images[1:], images[:-1]])
     with torch.autocast("cuda", dtype, enabled=dtype != torch.float32):
-        for pair in zip(first.split(batch_size), second.split(batch_size), strict=True):
+        for pair in zip(torch.split(first, batch_size), torch.split(second, batch_size), strict=True):
             network(*pair, ON_GPU.flow_updates)[-1].cpu()
 
 

@@ -113,7 +113,8 @@ def flow_host_ms(video: Path, output: Path) -> dict[str, float]:
     with _planning_for_a_gpu():
         job_inputs = JobInputs(config)
         job = begin_flow(config, job_inputs)
-        _load(stages := [DecodeClip(job), EstimateFlow(job), WriteFlowShard(job)])
+        stages: list[Stage[Any, Any]] = [DecodeClip(job), EstimateFlow(job), WriteFlowShard(job)]
+        _load(stages)
     clip, *_ = next(
         run for some in job_inputs.to_do(job.output, Manifest([])) for run in PlanClips(job)(some)
     )
