@@ -360,9 +360,8 @@ class BatchLoader:
             found = self.pseudo_labels(mask_size).labels([*wanted.values()], priors)
             for row, (label, is_overlay) in zip(wanted, found, strict=True):
                 labels[row] = label
-                is_on_mask_grid = (
-                    flows[row].shape[2:] == is_overlay.shape
-                )  # an objective may have its own size
+                # An objective may have a size of its own.
+                is_on_mask_grid = flows[row].shape[2:] == is_overlay.shape
                 if self.segmenter.residual_head is not None and is_on_mask_grid:
                     flows[row] = _with_camera_flow(flows[row], where=is_overlay)
         return [*zip(flows, labels, strict=True)]
