@@ -51,7 +51,6 @@ class TrainingResult:
 
     model: Model
     state: TrainingState
-    seconds: float
     details: Mapping[str, Any]
     """Further entries of the summary, such as validation scores and the number of workers."""
     samples: Sequence[Sample]
@@ -65,6 +64,7 @@ class TrainingResult:
 @marks_output
 def train(config: TrainConfig) -> dict[str, Any]:
     """Trains a segmenter on a flow dataset; returns the summary. A rerun resumes from the last checkpoint."""
+    began_s = time.monotonic()
     config = beside_caller(config)
     recorded_url = read_validation_images(config.output)
     images, validation_warning = validation_images(config, recorded_url)
@@ -85,34 +85,50 @@ def train(config: TrainConfig) -> dict[str, Any]:
         ownership.delete_temporary_files(job.output.url, layouts.TRAINING)
         with reopened(job) as logger:
             result = _score_again(logger, training, images, earlier_summary)
-            return summarise(logger, training, result, warnings)
+            summary = summarise(logger, training, result, warnings)
+            return _published(logger, training, summary, {"total": 0.0})
     with open_run(job, SharedOptions.of(config), training.workload) as run:
-        result = _train_and_score(run, training, images)
-        return summarise(run.logger, training, result, warnings)
+        log = train_segmenter(run, training)
+        log.phases.begin("validation")
+        result = _score(run, training, log.state, images)
+        log.phases.begin("report")
+        summary = summarise(run.logger, training, result, warnings)
+        total_s = time.monotonic() - began_s
+        seconds = log.seconds(total_s)
+        bottleneck = of_training(seconds, on_gpu=bool(job.config.placement.train_worker.num_gpus))
+        run.logger.log_bottleneck(bottleneck)
+        return _published(run.logger, training, summary | bottleneck, seconds | {"total": total_s})
 
 
-def _train_and_score(run: Run, training: TrainingPlan, images: ValidationImages | None) -> TrainingResult:
-    """Takes a training's remaining steps, and scores its model on the validation images, if any."""
+def _published(
+    logger: MlflowLogger, training: TrainingPlan, values: Mapping[str, Any], seconds: Mapping[str, float]
+) -> dict[str, Any]:
+    """Writes, logs and returns the summary."""
+    status = "skipped" if training.is_finished else "done"
+    summary = write_summary(training.job, counts={status: 1}, seconds=seconds, **values)
+    logger.log_result(summary)
+    return summary
+
+
+def _score(
+    run: Run, training: TrainingPlan, state: TrainingState, images: ValidationImages | None
+) -> TrainingResult:
+    """Scores the model that this run has finished on the validation images, if any."""
     job = training.job
-    start_s = time.monotonic()
-    state = train_segmenter(run, training)
     model = Model.open(job.output.url)
     scores: dict[str, Any] = {}
     samples: list[Sample] = []
     if images:
         scores, samples = validation_scores(run.logger, images, model, job.config.num_steps)
-    bottleneck = of_training(state.history, on_gpu=bool(job.config.placement.train_worker.num_gpus))
-    run.logger.log_bottleneck(bottleneck)
     engine = engine_of("train", on_ray=uses_ray(training.workload, run.options.cluster))
     workers = {"engine": engine, "num_workers": job.config.num_workers}
     return TrainingResult(
         model=model,
         state=state,
-        details={"instance_head": model.finds_instances, **scores, **workers, **bottleneck},
+        details={"instance_head": model.finds_instances, **scores, **workers},
         samples=samples,
         found_no_objects=training.trains_instances and not model.finds_instances,
         usual_border=model.segmenter().usual_border,
-        seconds=time.monotonic() - start_s,
     )
 
 
@@ -140,7 +156,6 @@ def _score_again(
         samples=samples,
         found_no_objects=has_sought_objects and not model.finds_instances,
         usual_border=model.segmenter().usual_border,
-        seconds=0.0,
     )
 
 
@@ -186,7 +201,7 @@ def _logged_gains(logger: MlflowLogger, comparison: HeldOutComparison, step: int
 def summarise(
     logger: MlflowLogger, training: TrainingPlan, result: TrainingResult, warnings: Sequence[str]
 ) -> dict[str, Any]:
-    """Logs a training's model with its warnings, and writes its summary and its report; returns the summary."""
+    """Logs a training's model with its warnings, and writes its report; returns its entries of the summary."""
     job = training.job
     state = result.state
     checks = read_validation(job.output.url)
@@ -219,11 +234,7 @@ def summarise(
         is_new=not training.is_finished,
         warning=checks.get("warning", ""),
     )
-    status = "skipped" if training.is_finished else "done"
-    summary = write_summary(
-        job,
-        counts={status: 1},
-        seconds={"total": result.seconds},
+    summary = dict(
         steps=job.config.num_steps,
         loss=state.history[-1].get("loss") if state.history else None,
         bad_batches=state.bad_batches,
@@ -241,5 +252,4 @@ def summarise(
     if instances and "objects" not in result.details.get("validation", {}):
         say(f"gwm: {UNCHECKED}")
     write_training_report(job.config, summary, comparison, state.history, result.samples)
-    logger.log_result(summary)
     return summary

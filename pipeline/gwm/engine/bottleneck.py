@@ -1,8 +1,7 @@
 """Measures how busy each stage of a job was, finds the bottleneck, and gives advice if the GPUs mostly waited."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
-from statistics import mean
 from typing import Any
 
 from gwm.resume.units import WAITING
@@ -22,9 +21,12 @@ ADVICE = {
     "load_chunk": _MORE_CPUS,
     "refine_masks": f"{_MORE_CPUS}; refine.method=none skips this stage's work",
     "write_mask_shard": f"{_MORE_REQUESTS}; it shares its task with refine_masks, whose num_cpus count too",
-    "data": "raise placement.train_worker.num_cpus, and cache.max_bytes if frames are read more than once",
+    "features": "raise placement.train_worker.num_cpus, and cache.max_bytes if frames are read more than once",
+    "pseudo_labels": "add CPUs, which compute most of each label",
 }
 """The advice for each bottleneck. Any stage that is not listed is assumed to wait for storage."""
+STEPS = ("segmenter_steps", "instance_steps")
+"""The phases of a training in which a network learns."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -59,16 +61,14 @@ def of_stages(seconds: Mapping[str, float], network: str, clocks: Clocks, *, on_
     return _summary(busy, share, bottleneck, waited_s if on_gpu else 0.0)
 
 
-def of_training(history: Sequence[Mapping[str, float]], *, on_gpu: bool) -> dict[str, Any]:
-    """Returns whether a training was limited by computing steps or by loading data, and the share of time of each."""
-    if not (logged := [each for each in history if "data_wait_s" in each]):
+def of_training(seconds: Mapping[str, float], *, on_gpu: bool) -> dict[str, Any]:
+    """Returns a training's longest phase, and each one's share of the time. `network_busy` is that of the steps."""
+    if not (total_s := sum(seconds.values())):
         return {}
-    step_s, wait_s = (mean(each[name] for each in logged) for name in ("step_s", "data_wait_s"))
-    share = step_s / (step_s + wait_s)
-    waited_s = wait_s * logged[-1]["step"] if on_gpu else 0.0
-    return _summary(
-        {"training": share, "data": 1 - share}, share, "training" if share >= MOSTLY else "data", waited_s
-    )
+    shares = {phase: each / total_s for phase, each in seconds.items()}
+    longest = max(shares, key=shares.__getitem__)
+    waited_s = seconds[longest] if on_gpu and longest in ADVICE else 0.0
+    return _summary(shares, sum(shares.get(phase, 0.0) for phase in STEPS), longest, waited_s)
 
 
 def _summary(

@@ -10,6 +10,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from gwm.training.batches import BatchLoader, Share, maps_of_frame
+from gwm.training.phases import PhaseClock
 from gwm.training.ranks import summed
 from gwm.training.reduction import fit_on_all_ranks
 from gwm.training.split import VideoSplit
@@ -67,6 +68,7 @@ def fit_gates(
     share: Share,
     split: VideoSplit | None,
     report: Callable[[int, int], None],
+    phases: PhaseClock,
 ) -> None:
     """Fits a new head's principal components, and any head's k-means centres of scenes and objects, on all ranks."""
     reduction = head.maskformer.reduction
@@ -76,6 +78,7 @@ def fit_gates(
     rank_rows = share.part(range(len(ids)))
     rank_batch_size = max(1, loader.config.batch_size // share.world_size)
     num_batches = math.ceil(len(rank_rows) / rank_batch_size)
+    phases.begin("features")
     for number in range(num_batches):
         report(number * len(ids) // num_batches, len(ids))
         # A batch's frames are far apart, or several cores would compute one clip's background.
@@ -87,6 +90,10 @@ def fit_gates(
                 _fill_row(samples, row_by_id[frame_id], maps_of_frame(batch.features, index), label)
             if reduction.is_new:
                 moments += feature_moments([maps.to(loader.device) for maps in batch.features])
+        phases.report()
+    report(len(ids), len(ids))
+
+    phases.begin("gates")
     # The rows of other ranks are still zero, so the sum gives every rank all rows.
     for tensor in samples:
         summed(tensor, share)
@@ -95,7 +102,6 @@ def fit_gates(
 
     head.gate.learn(samples.scenes, may_widen=head.probe is None)
     _fit_object_gates(head, samples, loader.videos_of(ids), loader.flow.num_recordings(), split)
-    report(len(ids), len(ids))
 
 
 def _zero_samples(head: ResidualHead, num_frames: int, device: torch.device) -> _GateSamples:

@@ -28,6 +28,7 @@ from gwm.training.batches import BatchLoader, Share
 from gwm.training.instance_check import calibrate_head
 from gwm.training.instance_labels import InstanceLabeller, Labels, prefers_sam
 from gwm.training.log import Event
+from gwm.training.phases import PhaseClock
 from gwm.training.ranks import Ranks, gathered, summed
 from gwm.training.steps import Metrics
 from gwm.training.tile_check import MIN_J_GAIN, gain_of_tiles
@@ -129,6 +130,7 @@ class InstanceTraining:
         ranks: Ranks,
         sam: Sam | None,
         tell: Callable[[Event], None],
+        phases: PhaseClock,
         *,
         holds_out: bool,
     ) -> None:
@@ -139,6 +141,7 @@ class InstanceTraining:
         self._share = ranks.share
         self._sam = sam
         self._tell = tell
+        self._phases = phases
         self._reported_per_cent = -1
         self._ending_round: int | None = None
         """The number of the round of SAM's labels that the next step ends."""
@@ -171,6 +174,7 @@ class InstanceTraining:
             if self._sam_scale:
                 self.write_checkpoint()  # this head prompts SAM, also in a rerun
             samples = self._round_samples(number, stop - start)
+            self._phases.begin("instance_steps")
             for step in range(self.state.step, stop):
                 is_last_step = step == stop - 1
                 self._ending_round = number if self._sam_scale and is_last_step else None
@@ -197,7 +201,8 @@ class InstanceTraining:
     def write_checkpoint(self) -> None:
         """On rank 0, writes the head and its optimiser, which are the same on all ranks."""
         if self._share.rank == 0 and self.state.step:
-            self._checkpoints.write(self._trainer.head, self._trainer.optimizer, self.state)
+            with self._phases.during("checkpoints"):
+                self._checkpoints.write(self._trainer.head, self._trainer.optimizer, self.state)
 
     def calibrate(self, held_out_videos: BatchLoader | None) -> None:
         """On rank 0, calibrates the head on held-out videos or else frames, and records its score on their labels."""
@@ -336,7 +341,9 @@ class InstanceTraining:
     def _round_samples(self, number: int, num_steps: int) -> SamplesBySlot:
         """Computes this rank's samples of a round: first any whole frames, and then the composites."""
         batch_size = self._config.batch_size
+        self._phases.begin("instance_labels")
         labels = self._round_labels(number)
+        self._phases.begin("instance_samples")
         num_drawn = num_steps * batch_size
         num_whole = 0
         if self._sam_scale is None:
@@ -402,6 +409,7 @@ class InstanceTraining:
         per_cent = int(100 * rounds_done / len(self._frame_sets))
         if per_cent != self._reported_per_cent:
             self._tell({"instances": per_cent})
+            self._phases.report()
         self._reported_per_cent = per_cent
 
 

@@ -18,7 +18,6 @@ from gwm.formats.checkpoints import (
     INITIAL_MODEL,
     Checkpoint,
     Checkpoints,
-    TrainingState,
     step_of,
 )
 from gwm.formats.flow_reader import (
@@ -335,8 +334,8 @@ def new_videos_warning(training: TrainingPlan, num_new: int | None) -> str:
     )
 
 
-def train_segmenter(run: Run, training: TrainingPlan) -> TrainingState:
-    """Trains from the last checkpoint to the last step, and writes the segmenter; returns the final state."""
+def train_segmenter(run: Run, training: TrainingPlan) -> TrainingLog:
+    """Trains from the last checkpoint to the last step, and writes the segmenter; returns its log."""
     job = training.job
     flow = training.flow
     if training.fraction_read < 1:
@@ -350,24 +349,27 @@ def train_segmenter(run: Run, training: TrainingPlan) -> TrainingState:
             for part in flow.parts():
                 run.logger.log_dataset(part.dataset.url, part.shards, context="training")
         log = TrainingLog(job.output.url, run.logger, running.progress)
+        log.phases.begin("start")
         work = _work_for_ranks(training, log, is_main=running.is_main)
         training.segmenter.trained_on |= marks_of(work.training_flow())
         with log.nested:
             if training.builtin is not None and job.model is None:
                 device = "cpu" if running.executor.on_ray else torch_device(job.config.placement.train_worker)
                 networks = training.segmenter.to(device), training.builtin.to(device)
-                fit_prior(*networks, work.training_flow(), job.config, log.take)
+                with log.phases.during("prior"):
+                    fit_prior(*networks, work.training_flow(), job.config, log.take)
             if running.executor.on_ray:
                 from gwm.training.on_ray import train_on_ray
 
                 if training.segmenter.residual_head is not None and pays_to_label_ahead(job.config):
-                    compute_labels(work, training.segmenter)
+                    with log.phases.during("pseudo_labels"):
+                        compute_labels(work, training.segmenter)
                 train_on_ray(work)
             else:
                 train_worker(work, Ranks())
         log.check_finished()
     ownership.delete_temporary_files(job.output.url, layouts.TRAINING)
-    return log.state
+    return log
 
 
 def _work_for_ranks(training: TrainingPlan, log: TrainingLog, *, is_main: bool) -> TrainJob:

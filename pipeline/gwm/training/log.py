@@ -1,7 +1,7 @@
 """Logs the events of training workers on the driver: progress, MLflow metrics, preview images and warnings."""
 
 import math
-import re
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from statistics import median_low
@@ -12,6 +12,7 @@ from gwm.common.errors import GwmError
 from gwm.formats import ownership
 from gwm.formats.checkpoints import TrainingState
 from gwm.tracking.mlflow_logger import MlflowLogger
+from gwm.training.phases import PhaseClock
 
 Event = dict[str, Any]
 """A message from a worker to the driver. One of its keys tells its kind:
@@ -23,27 +24,31 @@ of_head    the instance head's metrics at `step`
 picture    a preview JPEG of `step`
 saved      the step of the checkpoint that was written before stopping
 said       a sentence for the user
+phase      the current phase, with the seconds `spent` in each since the last such event
 
-A key of PHASES tells how much of that phase is done, out of `total` or else in per cent.
+A key of COUNTS tells how much of that work is done, out of `total` or else in per cent.
 """
 
 
-class Phase(NamedTuple):
+class Count(NamedTuple):
     """Work before or after the segmenter's steps, as its progress bar names it."""
 
     name: str
     unit: str
 
 
-PHASES = {
-    "carried": Phase("built-in model on this backbone", "frames"),
-    "reduced": Phase("principal components", "frames"),
-    "tried": Phase("trial of a random start", "steps"),
-    "prepared": Phase("pseudo-labels", "frames"),
-    "outlined": Phase("instance labels", "frames"),
-    "instances": Phase("instance head", "per cent"),
+COUNTS = {
+    "carried": Count("built-in model on this backbone", "frames"),
+    "reduced": Count("principal components", "frames"),
+    "tried": Count("trial of a random start", "steps"),
+    "prepared": Count("pseudo-labels", "frames"),
+    "read": Count("features of sampled frames", "frames"),
+    "outlined": Count("instance labels", "frames"),
+    "instances": Count("instance head", "per cent"),
 }
-"""The phases, by the key of the events that report them."""
+"""The work that has a progress bar of its own, by the key of the events that report it."""
+BRIEF_S = 0.05
+"""A phase that took less had nothing to do, and is not listed."""
 MIN_LOSS_SCALE = 0.05
 """A rise of the loss is measured against at least this value, since any rise is large beside a loss near zero."""
 LOGS_AVERAGED = 3
@@ -95,23 +100,27 @@ class TrainingLog:
         self.logged_step = 0
         self._reported_fallbacks: set[str] = set()
         self.nested = ExitStack()
-        """Closes the progress bar of the current phase."""
-        self._phase: Phase | None = None
-        self._phase_progress: Progress | None = None
+        """Closes the progress bar of the current count."""
+        self._count: Count | None = None
+        self._count_progress: Progress | None = None
+        self._completed = Counter[Count]()
+        self.phases = PhaseClock(self.take)
+        """The driver's own phases."""
+        self._spent: dict[str, float] = {}
         self._history: list[dict[str, float]] = []
         self._has_warned = False
         self._has_stepped = False
 
     def take(self, event: Event) -> None:
         """Handles one event from a worker: a state, progress, metrics, a saved checkpoint or a preview image."""
-        phase_key = next((key for key in PHASES if key in event), None)
+        count_key = next((key for key in COUNTS if key in event), None)
         self._start_rate_at_first_step(event)
         if "state" in event:
-            self._take_state(event["state"])
-            if event.get("begins") and self.state.step:
-                inform(f"gwm: training resumes from step {self.state.step}.")
-        elif phase_key is not None:
-            self._show_phase(PHASES[phase_key], done=event[phase_key], total=event.get("total", 100))
+            self._take_state(event["state"], begins="begins" in event)
+        elif count_key is not None:
+            self._show_count(COUNTS[count_key], done=event[count_key], total=event.get("total", 100))
+        elif "phase" in event:
+            self._take_phase(event["phase"], event["spent"])
         elif "of_head" in event:
             self.logger.log_metrics(event["of_head"], step=event["step"])
         elif "said" in event:
@@ -127,6 +136,12 @@ class TrainingLog:
             ownership.write_by_product(self.output, name, event["picture"])
             self.logger.log_picture("regions", event["picture"], step=event["step"])
 
+    def seconds(self, total_s: float) -> dict[str, float]:
+        """Returns the seconds of each phase so far, which add up to those of the whole training."""
+        self.phases.report()
+        spent = {phase: each for phase, each in self._spent.items() if each >= BRIEF_S}
+        return {"start": max(0.0, total_s - sum(spent.values())), **spent}
+
     def check_finished(self) -> None:
         """Raises GwmError if the workers stopped the run before its last step."""
         if self.state.stopped:
@@ -138,22 +153,27 @@ class TrainingLog:
             self._has_stepped = True
             self.progress.restart_rate()
 
-    def _show_phase(self, phase: Phase, done: int, total: int) -> None:
+    def _take_phase(self, phase: str, spent: Mapping[str, float]) -> None:
+        self._spent |= {name: self._spent.get(name, 0.0) + each for name, each in spent.items()}
+        self.progress.advance(0, phase=phase)
+
+    def _show_count(self, count: Count, done: int, total: int) -> None:
         """Shows the progress of the work before the segmenter's first step, or after its last."""
-        if self._phase_progress is None or self._phase != phase:
+        if self._count_progress is None or self._count != count:
             self.nested.close()
-            self._phase = phase
-            self._phase_progress = self.nested.enter_context(
-                Progress(phase.name, unit=phase.unit, total=total)
-            )
-        self._phase_progress.reach(done)
-        key = re.sub(r"\W", "_", phase.name)
-        self.progress.advance(0, **{key: done, f"{key}_total": total})  # `gwm status` reads progress.json
+            self._count = count
+            number = self._completed[count] + 1  # or counting anew would look like a restart
+            name = count.name if number == 1 else f"{count.name}, pass {number}"
+            self._count_progress = self.nested.enter_context(Progress(name, unit=count.unit, total=total))
+        self._count_progress.reach(done)
+        # `gwm status` reads the job's own progress.
+        self.progress.advance(0, phase_progress=f"{done} of {total} {count.unit}" if done < total else None)
         if done == total:
             self.nested.close()
-            self._phase_progress = None
+            self._count_progress = None
+            self._completed[count] += 1
 
-    def _take_state(self, state: TrainingState) -> None:
+    def _take_state(self, state: TrainingState, *, begins: bool) -> None:
         """Stores a worker's training state, and logs the metrics and fallback notices in it that are not logged yet."""
         self.state = state
         for values in state.history:
@@ -163,6 +183,8 @@ class TrainingLog:
                 say(f"gwm: {sentence}.")
                 self.logger.set_tags({"gwm.fallback": sentence})
                 self._reported_fallbacks.add(sentence)
+        if begins and state.step:
+            inform(f"gwm: training resumes from step {state.step}.")
 
     def _log_step(self, values: dict[str, float]) -> None:
         """Logs a step's metrics, unless workers that resumed from a checkpoint are repeating that step."""

@@ -27,6 +27,7 @@ from gwm.training.gates import fit_gates
 from gwm.training.held_out import Baselines, HeldOutVideos
 from gwm.training.initial import initial_segmenter
 from gwm.training.instances import InstanceTraining
+from gwm.training.phases import PhaseClock
 from gwm.training.ranks import Ranks
 from gwm.training.reduction import fit_background, fit_reduction
 from gwm.training.sample_cache import SampleCache, nameless_file
@@ -101,6 +102,7 @@ def train_worker(job: TrainJob, ranks: Ranks) -> None:
     rank = Rank(job, ranks)
     rank.tell({"state": rank.state, "begins": True})
     try:
+        rank.phases.begin("reduction")
         fit_reduction(rank.loader, rank.share, rank.tell)
         rank.choose_start()
         rank.fit_gate()
@@ -108,13 +110,16 @@ def train_worker(job: TrainJob, ranks: Ranks) -> None:
         rank.loader.label_store.write()
     rank.idle_since_s = time.monotonic()
 
-    batches = rank.loader.batches(job.config.batch_size, rank.state.step, rank.share)
+    rank.phases.begin("segmenter_steps")
+    loaded = rank.loader.batches(job.config.batch_size, rank.state.step, rank.share)
+    batches = rank.phases.waiting_for(loaded, "features")
     is_complete = rank.take_steps(rank, rank.learning_appearance(batches), rank.after_step)
     if is_complete:
         is_complete = rank.train_instance_head()
     if is_complete:
         rank.finish()
     if not rank.must_stop:
+        rank.phases.report()
         rank.tell({"state": rank.state})
 
 
@@ -125,6 +130,7 @@ class Rank(StepLoop):
         config = job.config
         super().__init__(config, job.events, ranks)
         self.job = job
+        self.phases = PhaseClock(self.tell)
         device = torch_device(config.placement.train_worker)
 
         self.segmenter = job.segmenter or initial_segmenter(config, job.model)
@@ -166,22 +172,25 @@ class Rank(StepLoop):
                 self._train_on(batch, step, optimizer)
 
         if self.job.model is None and self.state.step == 0:
+            self.phases.begin("trials")
             choose_start(self.loader, self.share, trial, self.tell)
 
     def fit_gate(self) -> None:
         """Before the first step, fits the default head's principal components, and the k-means centres of its gates."""
 
         def report(done: int, total: int) -> None:
-            self.tell({"prepared": done, "total": total})
+            self.tell({"read": done, "total": total})
 
         head = self.segmenter.head
         if isinstance(head, ResidualMaskFormer) and self.state.step == 0:
-            fit_gates(head, self.loader, self.share, self.job.split, report)
+            fit_gates(head, self.loader, self.share, self.job.split, report, self.phases)
 
     def validate(self) -> dict[str, float]:
         """Returns the metrics of both validations: agreement with motion, and IoU on held-out videos."""
-        values = {name: value for name, value in self.validation.run().items() if isinstance(value, float)}
-        comparison = self.held_out.compare() if self.held_out else None
+        with self.phases.during("validation"):
+            checks = self.validation.run()
+            comparison = self.held_out.compare() if self.held_out else None
+        values = {name: value for name, value in checks.items() if isinstance(value, float)}
         if comparison:
             values |= {"held_out_trained": comparison.trained, "held_out_builtin": comparison.builtin}
             if over_initial := comparison.over_initial():
@@ -195,9 +204,11 @@ class Rank(StepLoop):
         if not job.trains_instances:
             return True
         holds_out_videos = job.split is not None and job.split.holds_out
+        self.phases.begin("instance_labels")
         training = InstanceTraining(
-            self.loader, self.ranks, job.sam, self.tell, holds_out=not holds_out_videos
+            self.loader, self.ranks, job.sam, self.tell, self.phases, holds_out=not holds_out_videos
         )
+        self.phases.begin("instance_steps")
         if not self.take_steps(training, training.batches(), partial(self._after_head_step, training)):
             return False
         self.state.bad_batches += training.state.bad_batches
@@ -205,6 +216,7 @@ class Rank(StepLoop):
             self.state.history[-1]["bad_batches"] = float(self.state.bad_batches)
         if training.state.step > 0 and self.share.rank == 0:
             held_out_loader = self.held_out.loader if self.held_out and holds_out_videos else None
+            self.phases.begin("validation")
             training.calibrate(held_out_loader)
         return True
 
@@ -223,6 +235,7 @@ class Rank(StepLoop):
         if self.share.rank != 0:
             return
         config = self.config
+        self.phases.begin("validation")
         fit_background(self.loader)
         write_validation(config.output, self.validation.run())
         if self.held_out:
@@ -231,6 +244,7 @@ class Rank(StepLoop):
                 write_comparison(config.output, comparison, self.held_out.pictures(config.report.num_samples))
         if self.segmenter.residual_head is not None:
             self.segmenter.residual_head.validation_probes = None
+        self.phases.begin("checkpoints")
         publish(self.segmenter, self.state, config.output)
 
     def learning_appearance(self, batches: Iterator[TrainBatch]) -> Iterator[TrainBatch]:
@@ -277,7 +291,8 @@ class Rank(StepLoop):
         else:
             self.log_if_due()
         if self.share.rank == 0 and is_due(self, self.config.picture_every_steps):
-            picture = training_picture(self.segmenter, self.loader)
+            with self.phases.during("validation"):
+                picture = training_picture(self.segmenter, self.loader)
             self.tell({"picture": picture, "step": self.state.step})
         self.save_if_due(self)
         self.warn_of_small_cache()
@@ -299,9 +314,10 @@ class Rank(StepLoop):
 
     def write_checkpoint(self) -> None:
         """Saves new pseudo-labels, and on rank 0 a checkpoint of the state, which is the same on all ranks."""
-        self.loader.label_store.write()
-        if self.share.rank == 0 and self.state.step:
-            self.checkpoints.write(self.segmenter, self.optimizer, self.state)
+        with self.phases.during("checkpoints"):
+            self.loader.label_store.write()
+            if self.share.rank == 0 and self.state.step:
+                self.checkpoints.write(self.segmenter, self.optimizer, self.state)
 
     def why_stopped(self, trained: Trained | None = None) -> str:
         """Returns the error message for a run that stopped after too many non-finite batches."""

@@ -14,6 +14,7 @@ from gwm.common.once import Once
 from gwm.formats.flow_reader import KNOWN_SHARDS, SHUFFLE_SHARDS, FrameReader
 from gwm.formats.flow_record import BACKGROUND, NEARBY, ContextFrame
 from gwm.training.label_store import LabelStore, encode_label
+from gwm.training.phases import LABELLING
 from gwm_model.bars import find_content
 from gwm_model.images import Image, anchor_positions, decode_image, resize_image
 from gwm_model.learning.labeller import SCALE, FrameLabel, labels_of_cues, motion_cues
@@ -110,13 +111,14 @@ class PseudoLabels:
                 self.cues(frame_id, picture, flows) if ahead is None else ahead
                 for frame_id, picture, flows, ahead in missing.values()
             ]
-            for row, label in zip(
-                missing, labels_of_cues(cues, priors[[*missing]], self.device), strict=True
-            ):
+            with LABELLING.counted():
+                computed = labels_of_cues(cues, priors[[*missing]], self.device)
+            for row, label in zip(missing, computed, strict=True):
                 self.store.add(frames[row].frame_id, encode_label(label))
                 by_row[row] = label
         return [by_row[row] for row in range(len(frames))]
 
+    @LABELLING.counted()
     def cues(self, frame_id: int, picture: Image, flows: np.ndarray) -> Cues:
         """Estimates a frame's background; returns the pseudo-labelling network's input channels, computed on a CPU."""
         frame = resize_image(picture, *self.size)

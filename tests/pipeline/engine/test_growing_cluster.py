@@ -204,6 +204,8 @@ def test_the_bottleneck_is_named_with_the_option_to_change(
 
 
 def test_a_training_that_waits_for_data_says_so() -> None:
-    found = of_training([{"step": 1000, "step_s": 0.03, "data_wait_s": 0.27}], on_gpu=True)
-    assert (found["bottleneck"], found["network_busy"]) == ("data", 0.1)
+    found = of_training(
+        {"start": 30, "features": 240, "segmenter_steps": 20, "instance_steps": 10}, on_gpu=True
+    )
+    assert (found["bottleneck"], found["network_busy"]) == ("features", 0.1)
     assert "waited 90 % of the time" in found["advice"]

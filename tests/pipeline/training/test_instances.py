@@ -73,6 +73,17 @@ def assert_alike(config: TrainConfig, expected: TrainConfig) -> None:
     assert (one - other).norm() < 0.1 * (other - start).norm()
 
 
+def test_the_summary_divides_the_time_among_the_phases(trained: TrainConfig) -> None:
+    summary = json.loads(Path(trained.output, "summary.json").read_text())
+    seconds = summary["seconds"]
+    total_s = seconds.pop("total")
+    assert {"start", "features", "pseudo_labels", "instance_samples"} <= seconds.keys()
+    assert sum(seconds.values()) == pytest.approx(total_s, abs=0.02)
+    steps_s = seconds.get("segmenter_steps", 0) + seconds.get("instance_steps", 0)
+    assert summary["network_busy"] == pytest.approx(steps_s / total_s, abs=0.01)
+    assert seconds[summary["bottleneck"]] == max(seconds.values())
+
+
 def test_without_usable_objects_training_says_so_and_the_foreground_model_is_the_same(
     trained: TrainConfig, tmp_path: Path, without_ray: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:

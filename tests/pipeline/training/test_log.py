@@ -1,6 +1,7 @@
 """What the driver makes of the workers' events."""
 
 import json
+from collections.abc import Iterator
 from concurrent.futures import Future
 from pathlib import Path
 from unittest.mock import Mock
@@ -12,6 +13,7 @@ from gwm.common.errors import GwmError
 from gwm.engine import progress as published
 from gwm.formats.checkpoints import TrainingState
 from gwm.tracking.mlflow_logger import MlflowLogger
+from gwm.training import phases
 from gwm.training.log import TrainingLog
 
 
@@ -91,9 +93,53 @@ def test_labelling_shows_in_the_progress_file(tmp_path: Path) -> None:
     with published.JobProgress("train", str(tmp_path), unit="steps", total=5) as progress:
         log = TrainingLog(str(tmp_path), Recorder(), progress)
         with log.nested:
+            log.phases.begin("pseudo_labels")
             log.take({"prepared": 16, "total": 40})
     written = json.loads((tmp_path / "progress.json").read_text())
-    assert (written["done"], written["shown"]) == (0, {"pseudo_labels": 16, "pseudo_labels_total": 40})
+    assert (written["done"], written["shown"]) == (
+        0,
+        {"phase": "pseudo_labels", "phase_progress": "16 of 40 frames"},
+    )
+
+
+def test_no_two_counts_have_one_name(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    with Progress("training", unit="steps", total=5) as progress:
+        log = TrainingLog(str(tmp_path), Recorder(), progress)
+        for key in ("prepared", "read", "outlined", "outlined"):
+            log.take({key: 40, "total": 40})
+    names = [line["stage"] for line in map(json.loads, capsys.readouterr().err.splitlines()) if line["done"]]
+    assert len(names) == len({*names}) == 4
+
+
+def test_each_second_belongs_to_one_phase(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    now_s = 0
+
+    def take(seconds: int) -> None:
+        nonlocal now_s
+        now_s += seconds
+
+    def batches() -> Iterator[None]:
+        for _ in range(2):
+            take(1)
+            with phases.LABELLING.counted():
+                take(3)
+            yield
+
+    clocks = dict.fromkeys(("monotonic", "process_time", "thread_time"), lambda: now_s)
+    monkeypatch.setattr(phases, "time", Mock(**clocks))
+    log = TrainingLog(str(tmp_path), Recorder(), Progress("training", unit="steps"))
+    take(7)
+    rank = phases.PhaseClock(log.take)
+    rank.begin("segmenter_steps")
+    for _ in rank.waiting_for(batches(), "features"):
+        take(10)
+        with rank.during("validation"):
+            take(2)
+    log.phases.begin("report")
+    take(5)
+    assert log.seconds(now_s) == pytest.approx(
+        {"start": 7, "features": 2, "pseudo_labels": 6, "segmenter_steps": 20, "validation": 4, "report": 5}
+    )
 
 
 def test_events_that_arrive_while_the_driver_is_busy_with_an_earlier_one_are_not_lost() -> None:
