@@ -77,11 +77,18 @@ def _small_frame(frame: Image) -> _SmallFrame:
 
 
 def _is_cut(first: _SmallFrame, second: _SmallFrame) -> bool:
-    if cv2.matchTemplate(first.grey, second.grey, cv2.TM_CCOEFF_NORMED)[0, 0] > SURELY_ALIKE:
+    if _correlation(first.grey, second.grey) > SURELY_ALIKE:
         return False
     other_colours = np.abs(first.colours - second.colours).sum() / 2
     agreement = texture_agreement(first.grey, second.grey)
     return bool(agreement < LEAST_AGREEMENT + COLOUR_WEIGHT * other_colours**2)
+
+
+def _correlation(first: npt.NDArray[np.uint8], second: npt.NDArray[np.uint8]) -> float:
+    """Returns Pearson's correlation of two grey frames: 1 if the second is plain, and 0 if only the first is."""
+    if np.ptp(first) == 0 and np.ptp(second) > 0:
+        return 0.0
+    return cv2.compareHist(first.astype(np.float32), second.astype(np.float32), cv2.HISTCMP_CORREL)
 
 
 def texture_agreement(first: npt.NDArray[np.uint8], second: npt.NDArray[np.uint8]) -> float:

@@ -19,7 +19,7 @@ from gwm.formats.flow_record import (
 )
 from gwm.formats.manifest import shard_metadata
 from gwm.resume.units import Clip, ClipFlow, Outcome, SampledClip
-from gwm_model.images import encode_image, resize_image
+from gwm_model.images import encode_image, interleaved, resize_image
 
 
 class WriteFlowShard(LastStage[Clip]):
@@ -52,7 +52,7 @@ def flow_shard(clip: Clip, config: EstimateFlowConfig) -> pa.Table:
     schema = schema.with_metadata(
         {**schema.metadata, **shard_metadata(clip.keys, clip.video_units, clip.versions)}
     )
-    resized = (resize_image(frame.transpose(1, 2, 0), flow.height_px, flow.width_px) for frame in frames)
+    resized = (resize_image(interleaved(frame), flow.height_px, flow.width_px) for frame in frames)
     images = [encode_image(frame) for frame in resized]
     sizes = (flow.height_px, flow.width_px, clip.source_height_px, clip.source_width_px)
     columns = [

@@ -136,7 +136,7 @@ def flow_parquet_options(gaps: Sequence[int]) -> dict[str, Any]:
     """
     return {
         "compression": "zstd",
-        "compression_level": 3,  # level 5 saves 3 % of the bytes, and takes half as long again
+        "compression_level": 2,  # level 5 saves 5 % of the bytes, and takes nearly twice as long
         "write_batch_size": 2**16,
         "row_group_size": 1,
         "use_dictionary": ["video"],
