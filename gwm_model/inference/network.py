@@ -3,7 +3,8 @@
 1. `coarse`: the segmenter proposes K regions, which are merged into object and background (`region_merger.py`).
 2. `closer`: a crop around a small object takes step 1 a second time (`crop_refinement.py`).
 3. `refined`: the probability is fitted to the image's edges. Still images take the mask refiner (`decoder.py`), and
-   video frames the guided filter (`upsampling.py`) and a graph cut (`colour_cut.py`).
+   video frames the guided filter (`upsampling.py`) and a graph cut (`colour_cut.py`). By option, SAM 2 then redraws
+   the masks (`redrawing.py`).
 
 Commands, servers and the Python interface run it on every device, and an exported graph is its steps 1 and 3. On a GPU,
 the host waits for the boxes of the crops, and for the size of the cut's graph.
@@ -38,6 +39,7 @@ from gwm_model.networks.precision import autocast
 from gwm_model.networks.segmenter import Segmenter
 from gwm_model.postprocessing.colour_cut import Images, along_colours
 from gwm_model.postprocessing.decoder import MaskRefiner, at_unet_size, enlarged
+from gwm_model.postprocessing.redrawing import redrawn
 
 
 class Batch(NamedTuple):
@@ -114,8 +116,8 @@ class MaskNetwork:
         return Result(regions, parts, is_refined, is_finite)
 
     def refines(self, *, still: bool) -> bool:
-        """Returns whether `refined` is one of the steps. The CRF and SAM 2 are left to `postprocess`."""
-        has_guided_filter = self.refine.method in ("photo_decoder", "guided_filter")
+        """Returns whether `refined` is one of the steps. The CRF is left to `postprocess`."""
+        has_guided_filter = self.refine.method in ("photo_decoder", "guided_filter", "sam2")
         return self.refine.uses_decoder(still=still) or (has_guided_filter and self.cuts_frames)
 
     def regions(self, images: Images, *, still: bool) -> Regions:
@@ -163,7 +165,8 @@ class MaskNetwork:
         images = batch.images if uses_refiner else batch.pictures
         guided = joined(parts, lambda part: enlarged(rows_of(images, part.rows), part.maps, self.refine))
         if not uses_refiner:
-            return along_colours(guided, images, self.refine)[:, 0]
+            fitted = along_colours(guided, images, self.refine)
+            return (redrawn(fitted, images, self.precision) if self.refine.method == "sam2" else fitted)[:, 0]
         coarse = joined(parts, lambda part: at_unet_size(part.maps[:, None], images)[:, 0])
         probability: Tensor = self.refiner(images, coarse, guided, self.refine)
         return probability

@@ -108,7 +108,7 @@ class ObjectFinder(VideoPredictor):
         within: Watched = (),
         **_options: Any,
     ) -> Sequence[ModelOutput]:
-        """Finishes the masks on a GPU, unless tiles, regions of interest, the CRF or SAM 2 need their maps."""
+        """Finishes the masks on a GPU, unless tiles, regions of interest or the CRF need their maps."""
         still = decision is None
         has_later_steps = self.refine.needs_image and not self.network.refines(still=still)
         needs_maps = has_later_steps or (still and self.tiles > 1) or any(each is not None for each in within)

@@ -5,7 +5,7 @@ the network has left to it (`network.py`); by default only the last, or none:
 
 1. The probability is upsampled to the downscaled image, along its edges (`upsampling.py`).
 2. A graph cut assigns uncertain pixels by colour; specks and faint components are removed (`colour_cut.py`).
-3. By option, SAM 2 redraws it (`sam.py`).
+3. By option, SAM 2 redraws it (`redrawing.py`).
 4. It is enlarged to the original size, and thresholded at one half.
 
 `RefineConfig` has a switch for each step. The guided filter is the default for step 1, because it gains more than the
@@ -36,6 +36,7 @@ from gwm_model.images import Downscaled, Image, as_pixels, interpolate_map, resi
 from gwm_model.postprocessing.colour_cut import along_colours
 from gwm_model.postprocessing.components import MIN_AREA
 from gwm_model.postprocessing.mask_runs import POSSIBLE, SURE, quality_from
+from gwm_model.postprocessing.redrawing import redrawn
 from gwm_model.postprocessing.region_labels import LabelRuns, enlarged_labels
 from gwm_model.postprocessing.sam import QUICK_SIDE_PX, load_sam
 from gwm_model.postprocessing.upsampling import as_batch, upsample
@@ -283,10 +284,10 @@ def refined_probability(
     images = as_batch(pixels, device)
     sides = torch.stack([1 - coarse, coarse] if config.method == "crf" else [coarse]).to(device)
     upsampled = upsample(sides[None], images, config)[:, -1:]
-    refined = np.asarray(along_colours(upsampled, images, config)[0, 0].cpu().numpy())
+    refined = along_colours(upsampled, images, config)
     if config.method == "sam2":
-        return load_sam(device).redraw(refined, pixels)
-    return refined
+        refined = redrawn(refined, images)
+    return np.asarray(refined[0, 0].cpu().numpy())
 
 
 def quality_of(probability: Float[np.ndarray, "H W"]) -> float:

@@ -1,4 +1,4 @@
-"""SAM 2 (Ravi et al., 2024) predicts masks from boxes and clicks, and redraws gwm's own. It was trained on labels.
+"""SAM 2 (Ravi et al., 2024) predicts masks from boxes and clicks. It was trained on labels.
 
 It comes from the package transformers.
 """
@@ -12,19 +12,20 @@ from typing import Any, NamedTuple
 import cv2
 import numpy as np
 import torch
-from jaxtyping import Bool, Float
+from jaxtyping import Float, Int64
 from torch import Tensor
 from torch.nn import functional as F
 
+from gwm_model.cores import in_lists
 from gwm_model.devices.cuda_settings import cuda_settings
+from gwm_model.devices.transfer import download, upload, upload_numbers
 from gwm_model.errors import first_line
 from gwm_model.images import Image
 from gwm_model.networks.dinov2 import MEAN, STD
 from gwm_model.networks.hub import HUB_FILE, hub_file
 from gwm_model.postprocessing.boxes import Boxes, padded
 from gwm_model.postprocessing.boxes import size as size_of
-from gwm_model.postprocessing.colour_cut import PROBABILITY_MARGIN
-from gwm_model.postprocessing.components import inner_points, iou, main_parts
+from gwm_model.postprocessing.components import main_parts
 
 REPOSITORY = "facebook/sam2.1-hiera-tiny"
 REVISION = "de431c4043854a71d8101e17995dfe596bf101a5"
@@ -34,6 +35,7 @@ QUICK_SIDE_PX = 512
 """An input size that takes a fifth of the time, and suffices for crops."""
 FEATURE_STRIDES_PX = (4, 8, 16)
 """The strides of the image encoder's feature maps. Prompts are embedded on the last one."""
+IMAGES_AT_ONCE = {"cpu": 1, "cuda": 32}
 PROMPTS_AT_ONCE = {"cpu": 4, "cuda": 64}
 """The decoder copies the image's embedding for each prompt."""
 OBJECTS_ACROSS = 20
@@ -44,20 +46,14 @@ MAX_CROP_GROWTH = 1.3
 """A crop grows by up to this factor if it then spans the image's width or height, which saves a second crop."""
 BOX_MARGIN = 0.4
 """A mask may leave its box by this share of the box's size."""
-MIN_REDRAWN_SHARE = 0.02
-"""A component that is a smaller fraction of the mask than this is not redrawn."""
-MIN_REDRAWN_IOU = 0.7
-"""Minimum IoU of a redrawn component with the original; below it, SAM has segmented another object."""
-PRIOR_WEIGHT = 0.3
-"""Weight of gwm's logits when they are added to SAM's; they decide where SAM is unsure."""
-PRIOR_MARGIN = 0.02
-"""These logits are taken of probabilities at least this far from 0 and 1, so that they cannot overrule a sure SAM."""
 
 Box = tuple[float, float, float, float]
 """Left, top, right and bottom, as fractions of the image's width and height."""
 Click = tuple[float, float, bool]
 """A point prompt: x and y as fractions of the image's width and height, and whether it lies on the object."""
 
+Embedding = list[Tensor]
+"""The image encoder's feature maps of a batch, from fine to coarse."""
 Offers = tuple[Float[np.ndarray, "*N 3 h w"], Float[np.ndarray, "*N 3"]]
 """The logits of SAM's three masks for a prompt, at a quarter of its input size, and the IoU that it expects of each."""
 
@@ -111,47 +107,64 @@ class Sam:
         self._device = device
         return self
 
-    @torch.inference_mode()
-    def embed(self, image: Image) -> list[Tensor]:
-        """Returns an image's embedding. This takes nearly all of the time; every prompt after it is quick."""
+    def embed(self, images: Sequence[Image]) -> list[Embedding]:
+        """Returns each image's embedding. This takes nearly all of the time; every prompt after it is quick."""
         method = cv2.INTER_LINEAR if self.side_px == SIDE_PX else cv2.INTER_CUBIC
-        square = cv2.resize(image, (self.side_px, self.side_px), interpolation=method)
-        pixels = (torch.from_numpy(square).float() / 255 - torch.tensor(MEAN)) / torch.tensor(STD)
-        with cuda_settings(torch.device(self._device)):
-            return [*self._model.get_image_embeddings(pixels.permute(2, 0, 1)[None].to(self._device))]
+        device = torch.device(self._device)
+        embeddings = list[Embedding]()
+        for some in in_lists(images, IMAGES_AT_ONCE[device.type]):
+            squares = [cv2.resize(image, (self.side_px,) * 2, interpolation=method) for image in some]
+            maps = self.embed_squares(upload(squares, device).permute(0, 3, 1, 2) / 255)
+            embeddings += map(list, zip(*(each.split(1) for each in maps), strict=True))
+        return embeddings
 
     @torch.inference_mode()
+    def embed_squares(self, squares: Float[Tensor, "B 3 S S"]) -> Embedding:
+        """Returns the embedding of a batch in [0, 1], which has SAM's input size and is on its device."""
+        mean, std = upload_numbers(np.float32([MEAN, STD]), squares.device)[:, :, None, None]
+        with cuda_settings(squares.device):
+            return [*self._model.get_image_embeddings((squares - mean) / std)]
+
+    @torch.inference_mode()
+    def answer(
+        self,
+        embedding: Embedding,
+        boxes: Float[np.ndarray, "B N 4"] | None = None,
+        points: Float[np.ndarray, "B N P 2"] | None = None,
+        on_object: Int64[np.ndarray, "B N P"] | None = None,
+    ) -> tuple[Float[Tensor, "B N 3 h w"], Float[Tensor, "B N 3"]]:
+        """Runs the decoder on N prompts for each image, given as its fractions; returns `Offers` on the device."""
+        device = embedding[0].device
+        places = {"input_boxes": boxes, "input_points": points}
+        prompt = {
+            name: upload_numbers(np.float32(self.side_px * fractions), device)
+            for name, fractions in places.items()
+            if fractions is not None
+        }
+        if on_object is not None:
+            prompt["input_labels"] = upload_numbers(on_object, device)
+        with cuda_settings(device):
+            output = self._model(image_embeddings=embedding, multimask_output=True, **prompt)
+        return output.pred_masks.float(), output.iou_scores.float()
+
     def offers(
-        self, embedding: list[Tensor], size_px: Sequence[int], box: Box | None, clicks: Sequence[Click] = ()
+        self, embedding: Embedding, size_px: Sequence[int], box: Box | None, clicks: Sequence[Click] = ()
     ) -> Float[np.ndarray, "3 H W"]:
         """Returns the logits of SAM's three candidate masks for a prompt, the likeliest first."""
-        prompt = {} if box is None else {"input_boxes": self.side_px * torch.tensor([[box]])}
-        if clicks:
-            points = [(x, y) for x, y, _ in clicks]
-            labels = [int(is_on_object) for _, _, is_on_object in clicks]
-            prompt["input_points"] = self.side_px * torch.tensor([[points]])
-            prompt["input_labels"] = torch.tensor([[labels]])
-        output = self._answer(embedding, prompt)
-        likeliest_first = output.iou_scores[0, 0].argsort(descending=True)
-        logits = output.pred_masks[0, 0][likeliest_first]
-        return F.interpolate(logits[None].float(), tuple(size_px), mode="bilinear")[0].cpu().numpy()
+        boxes = None if box is None else np.array([[box]])
+        table = np.array([[clicks]])
+        of_clicks = (table[..., :2], table[..., 2].astype(np.int64)) if clicks else ()
+        logits, expected_ious = self.answer(embedding, boxes, *of_clicks)
+        likeliest_first = logits[0][:, expected_ious[0, 0].argsort(descending=True)]
+        return F.interpolate(likeliest_first, tuple(size_px), mode="bilinear")[0].cpu().numpy()
 
-    @torch.inference_mode()
-    def decode(self, embedding: list[Tensor], prompts: Float[np.ndarray, "N P"]) -> Offers:
+    def decode(self, embedding: Embedding, prompts: Float[np.ndarray, "N P"]) -> Offers:
         """Returns SAM's three masks for each of a few clicks (x, y) or boxes, given as fractions of the image."""
-        prompts_px = torch.from_numpy(self.side_px * prompts.astype(np.float32))[None]
-        are_boxes = prompts.shape[1] == 4
-        prompt = {"input_boxes": prompts_px} if are_boxes else {"input_points": prompts_px[:, :, None]}
-        output = self._answer(embedding, prompt)
-        return output.pred_masks[0].float().cpu().numpy(), output.iou_scores[0].float().cpu().numpy()
+        prompt = {"boxes": prompts[None]} if prompts.shape[1] == 4 else {"points": prompts[None, :, None]}
+        logits, expected_ious = download(self.answer(embedding, **prompt))
+        return logits[0].numpy(), expected_ious[0].numpy()
 
-    def _answer(self, embedding: list[Tensor], prompt: dict[str, Tensor]) -> Any:
-        """Runs SAM's decoder."""
-        on_device = {name: value.to(self._device) for name, value in prompt.items()}
-        with cuda_settings(torch.device(self._device)):
-            return self._model(image_embeddings=embedding, multimask_output=True, **on_device)
-
-    def each_offer(self, embedding: list[Tensor], prompts: Float[np.ndarray, "N P"]) -> Iterator[Offers]:
+    def each_offer(self, embedding: Embedding, prompts: Float[np.ndarray, "N P"]) -> Iterator[Offers]:
         """Yields the masks of any number of clicks or boxes, prompt by prompt."""
         step = PROMPTS_AT_ONCE[torch.device(self._device).type]
         for first in range(0, len(prompts), step):
@@ -165,7 +178,7 @@ class Sam:
         outlines: dict[int, Outline] = {}
         for crop, indices in _crops_around(boxes_px, np.array([width, height])):
             left, top, right, bottom = crop
-            embedding = self.embed(image[top:bottom, left:right])
+            (embedding,) = self.embed([image[top:bottom, left:right]])
             crop_origin = np.tile([left, top], 2)
             crop_scale = np.tile([right - left, bottom - top], 2)
             prompts = (boxes_px[indices] - crop_origin) / crop_scale
@@ -174,40 +187,6 @@ class Sam:
                 window_px = crop_origin + outline.window * crop_scale
                 outlines[index] = outline._replace(window=window_px / image_scale)
         return [outlines[index] for index in range(len(boxes))]
-
-    def redraw(self, probability: Float[np.ndarray, "H W"], image: Image) -> Float[np.ndarray, "H W"]:
-        """Redraws each large component with SAM; returns the mean of the given probability and the new mask."""
-        mask = probability > 0.5
-        if not mask.any():
-            return probability
-        embedding = self.embed(image)
-        prior = PRIOR_WEIGHT * torch.from_numpy(probability).logit(eps=PRIOR_MARGIN).numpy()
-        redrawn = np.zeros_like(mask)
-        count, labels = cv2.connectedComponents(mask.astype(np.uint8))
-        for number in range(1, count):
-            component = labels == number
-            if component.sum() >= MIN_REDRAWN_SHARE * mask.sum():
-                logits = self._most_similar_mask(embedding, component)
-                if iou(logits > 0, component) >= MIN_REDRAWN_IOU:
-                    component = logits + prior > 0
-            redrawn |= component
-        bounded = probability.clip(PROBABILITY_MARGIN, 1 - PROBABILITY_MARGIN)
-        return np.asarray((bounded + redrawn) / 2, np.float32)
-
-    def _most_similar_mask(
-        self, embedding: list[Tensor], component: Bool[np.ndarray, "H W"]
-    ) -> Float[np.ndarray, "H W"]:
-        """Prompts SAM with a component's box, with and without points; returns the logits of the mask most like it."""
-        rows, columns = component.shape
-        x, y, width, height = cv2.boundingRect(component.astype(np.uint8))
-        box = x / columns, y / rows, (x + width) / columns, (y + height) / rows
-        points = inner_points(component[y : y + height, x : x + width])
-        clicks = [((x + right) / columns, (y + down) / rows, True) for right, down in points]
-        offers = [
-            *self.offers(embedding, component.shape, box),
-            *self.offers(embedding, component.shape, box, clicks),
-        ]
-        return np.asarray(max(offers, key=lambda offer: iou(offer > 0, component)))
 
 
 def outline_in(box: Boxes, offers: Offers) -> Outline:

@@ -323,8 +323,8 @@ def cache_sam(folder: Path) -> None:
     def computed(sam: Sam, name: str, key: object, given: tuple[Any, ...]) -> Any:
         return methods[name](sam, *given)
 
-    def embed(sam: Sam, image: np.ndarray) -> Any:
-        return cached(sam, "embed", (sam.side_px, image), (image,))
+    def embed(sam: Sam, images: list[np.ndarray]) -> Any:
+        return cached(sam, "embed", (sam.side_px, images), (images,))
 
     def decode(sam: Sam, embedding: list[torch.Tensor], prompts: np.ndarray) -> Any:
         return cached(sam, "decode", (embedding[-1].cpu().numpy().tobytes(), prompts), (embedding, prompts))

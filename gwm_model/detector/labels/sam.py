@@ -13,14 +13,13 @@ import cv2
 import numpy as np
 from jaxtyping import Bool, Float, Int8, UInt8
 from numpy.random import Generator
-from torch import Tensor
 
 from gwm_model.detector.labels.components import motion_probability
 from gwm_model.detector.labels.image import IGNORED, places_of
 from gwm_model.detector.objects import Instance
 from gwm_model.images import Image
 from gwm_model.postprocessing.components import Labels, main_parts, split_components
-from gwm_model.postprocessing.sam import Offers, Sam
+from gwm_model.postprocessing.sam import Embedding, Offers, Sam
 
 Plane = Float[np.ndarray, "h w"]
 SAM_MASK_STRIDE = 4
@@ -170,9 +169,17 @@ class CropLabeller:
     def __init__(self, sam: Sam, crop: Crop) -> None:
         self._sam = sam
         self._crop = crop
-        self._embedding: list[Tensor] = []
+        self._embedding: Embedding = []
         side = sam.side_px // SAM_MASK_STRIDE
         self._moving = cv2.resize(crop.moving, (side, side), interpolation=cv2.INTER_AREA)
+
+    @staticmethod
+    def embed_together(labellers: Sequence["CropLabeller"]) -> None:
+        """Embeds in batches those crops of one SAM that are not embedded yet."""
+        if new := [each for each in labellers if not each._embedding]:
+            embeddings = new[0]._sam.embed([each._crop.image for each in new])
+            for labeller, embedding in zip(new, embeddings, strict=True):
+                labeller._embedding = embedding
 
     def moving_objects(self) -> Outlines:
         """Outlines the objects that move. Motion that no good mask explains is IGNORED."""
@@ -222,8 +229,7 @@ class CropLabeller:
 
     def _prompt(self, prompts: np.ndarray) -> Iterator[Offers]:
         """Yields SAM's three masks for each click or box."""
-        if not self._embedding:
-            self._embedding = self._sam.embed(self._crop.image)
+        self.embed_together([self])
         return self._sam.each_offer(self._embedding, prompts)
 
     def _masks_of_boxes(self, detected: Sequence[Instance]) -> list[ScoredMask]:

@@ -265,11 +265,19 @@ class InstanceLabeller:
     ) -> dict[int, Outlines]:
         """Returns SAM's labels of some crops. Those that an earlier run has stored are read."""
         sam = cast("Sam", self._sam).to(str(self._loader.device))
+        rank_ids = self._share.part([*crops])
+        names = {frame_id: _crop_name(frame_id, crops[frame_id]) for frame_id in rank_ids}
+        for frame_id, name in names.items():
+            self._crop_labellers.setdefault(name, CropLabeller(sam, crops[frame_id]))
+        last_step = "moving" if detect is None else f"round-{round_number}"
         computed_urls = []
 
-        def stored(name: str, crop: Crop, compute: Callable[[], Outlines]) -> Outlines:
-            url = storage.join(self._folder, f"{name}.bin")
-            outlines = _read_outlines(url, crop)
+        def url_of(name: str, step: str) -> str:
+            return storage.join(self._folder, f"{name}-{step}.bin")
+
+        def stored(frame_id: int, step: str, compute: Callable[[], Outlines]) -> Outlines:
+            url = url_of(names[frame_id], step)
+            outlines = _read_outlines(url, crops[frame_id])
             if outlines is None:
                 with autocast(self._loader.device, self._loader.config.precision):
                     outlines = compute()
@@ -278,20 +286,17 @@ class InstanceLabeller:
             return outlines
 
         def label(frame_id: int) -> Outlines:
-            crop = crops[frame_id]
-            name = _crop_name(frame_id, crop)
-            labeller = self._crop_labellers.setdefault(name, CropLabeller(sam, crop))
-            moving = stored(f"{name}-moving", crop, labeller.moving_objects)
+            labeller = self._crop_labellers[names[frame_id]]
+            moving = stored(frame_id, "moving", labeller.moving_objects)
             if detect is None:
                 return moving
-            frame = self._frame(crop, moving)
-            return stored(
-                f"{name}-round-{round_number}",
-                crop,
-                lambda: labeller.with_resting_objects(moving, detect(frame)),
-            )
+            frame = self._frame(crops[frame_id], moving)
+            return stored(frame_id, last_step, lambda: labeller.with_resting_objects(moving, detect(frame)))
 
-        rank_ids = self._share.part([*crops])
+        if self._loader.device.type != "cpu":  # on CPUs, each core embeds its own crops
+            unlabelled = [name for name in names.values() if not storage.exists(url_of(name, last_step))]
+            with autocast(self._loader.device, self._loader.config.precision):
+                CropLabeller.embed_together([self._crop_labellers[name] for name in unlabelled])
         of_this_rank = {}
         with one_thread_each(torch.device("cpu")) as on_cores:
             for frame_id, outlines in zip(rank_ids, on_cores(label, rank_ids), strict=True):

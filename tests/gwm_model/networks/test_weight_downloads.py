@@ -58,7 +58,7 @@ def _cached_sam() -> None:
 def test_cached_sam_needs_no_request_and_runs_inside_autocast(silent_hub: WasAsked) -> None:
     sam = Sam("cpu", QUICK_SIDE_PX)
     assert not silent_hub()
-    embedding = sam.embed(np.zeros((64, 64, 3), np.uint8))
+    (embedding,) = sam.embed([np.zeros((64, 64, 3), np.uint8)])
     with torch.autocast("cpu", torch.bfloat16):
         logits, qualities = sam.decode(embedding, np.array([[0.5, 0.5]]))
     assert logits.dtype == qualities.dtype == np.float32

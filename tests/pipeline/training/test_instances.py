@@ -136,11 +136,11 @@ class DiscSam(Sam):
     def to(self, device: str) -> Sam:
         return self
 
-    def embed(self, image: np.ndarray) -> list[torch.Tensor]:
+    def embed(self, images: list[np.ndarray]) -> list[list[torch.Tensor]]:
         self.num_embedded += 1
         if self.num_embedded == self.fails_at:
             raise KeyboardInterrupt
-        return [torch.zeros(1)]
+        return [[torch.zeros(1)] for _ in images]
 
     def decode(self, embedding: Any, prompts: np.ndarray) -> Any:
         x, y = 32 * prompts.reshape(len(prompts), -1, 2).mean(1).T[..., None, None, None]

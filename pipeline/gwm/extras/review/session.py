@@ -64,7 +64,7 @@ class ReviewSession:
         self._learner: ExampleLearner | None = None
         self._learning = Lock()
         self.read = lru_cache(maxsize=16)(lambda name: self.pictures[name].read(limits))
-        self._embedding = lru_cache(maxsize=4)(lambda name: load_sam(device).embed(self.read(name)[0]))
+        self._embedding = lru_cache(maxsize=4)(lambda name: load_sam(device).embed([self.read(name)[0]])[0])
         self._predicted = lru_cache(maxsize=64)(self._predict)
         self.pictures: dict[str, Picture] = {}
         """The session's pictures, by IDs that stay the same when the server restarts."""
