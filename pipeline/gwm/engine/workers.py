@@ -42,6 +42,8 @@ Place = TaskPlacement | StagePlacement
 
 BY_BLOCK: Mapping[str, Any] = {"batch_size": None, "batch_format": "pyarrow", "zero_copy_batch": True}
 """With these arguments, Dataset.map_batches hands each block over as it is."""
+BY_ROW: Mapping[str, Any] = {**BY_BLOCK, "batch_size": 1}
+"""With these, it hands over each row, also without a copy. Ray refuses workers with GPUs that have no batch size."""
 MAX_BLOCKS = 1024
 """The most Ray blocks for a list of units. In a longer list, several units share a block, and so a worker."""
 PLANS_REPORTED = 64
@@ -201,7 +203,7 @@ def _on_pool(
             "relay": relay,
         },
         label_selector=machines,
-        **BY_BLOCK,
+        **BY_ROW,
         **options,
     )
     if pool.follows_cluster and not pool.num_gpus:  # Ray's own rule needs a queue at each worker
