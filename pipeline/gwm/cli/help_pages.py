@@ -152,7 +152,7 @@ Open MODEL/report.html to see whether training helped on videos that it did not
 see. Rerun the command to resume, or with a larger num_steps to train longer.
 
 Common options:
-  num_workers=2           DDP workers on Ray Train, which divide each batch
+  num_workers=2           training workers, which divide each batch
   batch_size=32           frames in the batch of all workers; default: 8
   num_steps=5000          training steps; default: one for each frame, but at
                           least 300 and at most 20,000
@@ -265,10 +265,10 @@ Runs the whole pipeline on rendered videos, and scores it on new scenes.
   gwm demo
   gwm demo --videos holiday.mp4 --output holiday
 
-It starts Ray for RAFT's flow, two DDP workers and DINO merging, which takes
-some minutes and needs no GPU. If weights cannot be downloaded, rendered videos
-get a weaker network, and with yours the demo stops. Of your own videos, it
-segments 32 frames. Other videos need another --output.
+It starts Ray for RAFT's flow, two training workers and DINO merging, which
+takes some minutes and needs no GPU. If weights cannot be downloaded, rendered
+videos get a weaker network, and with yours the demo stops. Of your own videos,
+it segments 32 frames. Other videos need another --output.
 """
 
 VERIFY = """
@@ -290,6 +290,9 @@ Runs a command as a job on a Ray cluster. A running job is not started again.
 
   gwm submit prepare s3://bucket/videos s3://bucket/flow --follow
   gwm submit segment s3://bucket/photos s3://bucket/masks --env HF_TOKEN
+
+After a rehearsal on a small part of the inputs, --dry-run says how many bytes
+and hours the whole job will take.
 """
 
 STATUS = """

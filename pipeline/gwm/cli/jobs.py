@@ -12,6 +12,7 @@ import shutil
 import sys
 import tempfile
 import time
+import uuid
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, replace
@@ -68,10 +69,12 @@ def submit(
     address: str | None,
     env: Sequence[str] = (),
     wait: bool = False,
+    is_dry: bool = False,
 ) -> int:
     """Submits a command as a job, unless an identical one is running. Returns its exit code with `wait`, else 0.
 
     `env` names the environment variables that are passed on to the job, beside those of MLflow's experiment.
+    With `is_dry`, the job is a dry run on the head, which has the keys of the buckets; it is always waited for.
     """
     if command not in RESULTS:
         raise GwmError(f"'{command}' cannot be submitted: choose {', '.join(RESULTS)}.")
@@ -88,6 +91,10 @@ def submit(
     # The job takes the options that were left out from its output, or from its initial model.
     text = as_yaml(config, without=left_out(command, config, path, words) | left_to_initial_model(config))
     with job_errors(str(address)):
+        if is_dry:
+            job_id = f"{PREFIX}dry-run-{uuid.uuid4().hex[:12]}"  # so it is never taken for the job itself
+            _send(client, job_id, f"{command} --dry-run", config, text, variables)
+            return _follow(client, job_id, config, is_dry=True)
         job_id = _start(client, command, config, text, variables)
         inform(
             f"gwm: submitted {job_id} to {address}. gwm status shows the job, and ray job stop {job_id} stops it."
@@ -182,14 +189,15 @@ def _more_work(config: Any) -> str:
 def _send(
     client: JobSubmissionClient, job_id: str, command: str, config: Any, text: str, variables: dict[str, str]
 ) -> None:
-    """Uploads the code and the config file to the cluster, and starts the command there."""
+    """Uploads the code and the config file to the cluster, and starts the command, with any flags, there."""
+    file_name = f"{command.split()[0]}.yaml"
     # A second node on the same disk deletes the job's folder to unpack it anew, and MLflow needs a current one.
-    entrypoint = f'cd .. && exec python -m gwm {command} --config "$OLDPWD/{command}.yaml"'
+    entrypoint = f'cd .. && exec python -m gwm {command} --config "$OLDPWD/{file_name}"'
     if SHELL_TRACKING_VARIABLE in variables:
         chosen = f"${{{TRACKING_VARIABLE}:-${SHELL_TRACKING_VARIABLE}}}"
         entrypoint = f'export {TRACKING_VARIABLE}="{chosen}" && {entrypoint}'
     with tempfile.TemporaryDirectory(prefix="gwm-submit-") as folder:
-        Path(folder, f"{command}.yaml").write_text(text)
+        Path(folder, file_name).write_text(text)
         _copy_own_network(config, folder)
         client.submit_job(
             submission_id=job_id,
@@ -219,7 +227,7 @@ def _copy_own_network(config: Any, folder: str) -> None:
         copy(path, Path(folder, path.name))
 
 
-def _follow(client: JobSubmissionClient, job_id: str, config: Any) -> int:
+def _follow(client: JobSubmissionClient, job_id: str, config: Any, *, is_dry: bool = False) -> int:
     """Shows a job's log on stdout until it ends; returns the exit code of its command."""
     shown, began_s = 0, time.monotonic()
     while True:
@@ -235,7 +243,7 @@ def _follow(client: JobSubmissionClient, job_id: str, config: Any) -> int:
         print_result(log[shown:])
         shown = max(shown, len(log))
         if job.status.is_terminal():
-            if sys.stdout.isatty():
+            if sys.stdout.isatty() and not is_dry:
                 print_result(result_in_words(log, config, time.monotonic() - began_s))
             return _exit_code(job)
         time.sleep(SECONDS_BETWEEN_LOOKS)

@@ -214,12 +214,13 @@ def submit(
         list[str] | None,
         typer.Option("--env", metavar="NAME", help="Pass this environment variable on to the job."),
     ] = None,
+    dry_run: DryRun = False,
     debug: Debug = False,
 ) -> int:
     """Runs a command as a job on a Ray cluster."""
     from gwm.cli.jobs import submit as send
 
-    return send(command, config, words or [], address=address, env=env or [], wait=follow)
+    return send(command, config, words or [], address=address, env=env or [], wait=follow, is_dry=dry_run)
 
 
 @_register

@@ -12,6 +12,7 @@ from gwm.commands.segment_plan import FIRST_INPUTS, SegmentPlan, job_with_model,
 from gwm.common.console import say, say_once
 from gwm.common.errors import GwmError
 from gwm.config import SegmentConfig
+from gwm.engine.capacity import machines_used
 from gwm.engine.job import Job
 from gwm.engine.job_run import JobRun
 from gwm.engine.marking import accept_inputs, marks_output
@@ -85,6 +86,7 @@ def segment_with_model(
             images=running.totals.num_rows,
             errors=running.totals.num_errors,
             rests_on=with_terms(rests_on | job.output.record.rests_on),
+            machines=machines_used(job.config, on_ray=running.executor.on_ray),
             **{**results, **(registration or {})},
         )
     check_coverage(running, plan, summary)

@@ -12,6 +12,7 @@ from gwm.common.errors import GwmError
 from gwm.common.fingerprint import Scalar
 from gwm.common.local_ray import is_one_machine
 from gwm.config import DecodeConfig, PrepareConfig
+from gwm.engine.capacity import machines_used
 from gwm.engine.executor import Stages
 from gwm.engine.job import Job
 from gwm.engine.job_run import JobRun
@@ -144,6 +145,7 @@ def compute_flow(run: Run, job: Job[PrepareConfig], videos: JobInputs, workload:
             rows=running.totals.num_rows,
             motionless_clips=sum(entry.is_video for entry in job.output.skipped()),
             rests_on=provenance.with_terms(flow_rests_on([job.output])),
+            machines=machines_used(job.config, on_ray=running.executor.on_ray),
             **weights,
             **running.sum_up(),
         )

@@ -159,9 +159,10 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
             }
 
         if decode.spread_frames is not None:
-            samples = islice(self._samples(index, selected), decode.max_clips)
+            even_sampling_px = self._output.record.number("even_sampling_px")
+            samples = islice(sampled_clips(index, selected, self._config, even_sampling_px), decode.max_clips)
             for number, (sampled, background) in enumerate(samples):
-                positions = _positions_to_decode(sampled, background, len(selected), gaps)
+                positions = positions_to_decode(sampled, background, len(selected), gaps)
                 yield SampledClip(
                     start=0,
                     stop=0,
@@ -179,25 +180,28 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
             positions = list(range(decoded_start, decoded_stop))
             yield Clip(start=start, stop=stop, owned=start - decoded_start, **fields(positions, start, stop))
 
-    def _samples(self, index: VideoIndex, selected: Numbers) -> Iterator[tuple[list[int], list[int]]]:
-        """Yields, for each clip of single frames, their positions and those of its background frames.
 
-        They are spread evenly if the video is cheap to decode, and otherwise lie near its keyframes.
-        """
-        decode = self._config.decode
-        clips = chain.from_iterable(spread(clips_of_pass) for clips_of_pass in passes(len(selected), decode))
-        num_pixels = int(selected[-1] - selected[0] + 1) * index.height_px * index.width_px
-        if num_pixels <= self._output.record.number("even_sampling_px"):
-            background = anchor_positions(len(selected), BACKGROUND_FRAMES)
-            return ((sampled, background) for sampled in clips)
-        gops = Gops(keyframes_before(index)[selected])
-        # A sampled frame needs so many earlier ones, which should not lie before its keyframe.
-        lead = max(NEARBY_FRAMES, -min(self._config.estimate_flow.gaps))
-        moved_clips = gops.sampled(clips, decode.spread_frames or 1, lead=lead)
-        return ((sampled, gops.background(BACKGROUND_FRAMES, len(sampled))) for sampled in moved_clips)
+def sampled_clips(
+    index: VideoIndex, selected: Numbers, config: PrepareConfig, even_sampling_px: int
+) -> Iterator[tuple[list[int], list[int]]]:
+    """Yields, for each clip of single frames, their positions and those of its background frames.
+
+    They are spread evenly if the video has at most `even_sampling_px`, and otherwise lie near its keyframes.
+    """
+    decode = config.decode
+    clips = chain.from_iterable(spread(clips_of_pass) for clips_of_pass in passes(len(selected), decode))
+    num_pixels = int(selected[-1] - selected[0] + 1) * index.height_px * index.width_px
+    if num_pixels <= even_sampling_px:
+        background = anchor_positions(len(selected), BACKGROUND_FRAMES)
+        return ((sampled, background) for sampled in clips)
+    gops = Gops(keyframes_before(index)[selected])
+    # A sampled frame needs so many earlier ones, which should not lie before its keyframe.
+    lead = max(NEARBY_FRAMES, -min(config.estimate_flow.gaps))
+    moved_clips = gops.sampled(clips, decode.spread_frames or 1, lead=lead)
+    return ((sampled, gops.background(BACKGROUND_FRAMES, len(sampled))) for sampled in moved_clips)
 
 
-def _positions_to_decode(
+def positions_to_decode(
     sampled: Sequence[int], background: Sequence[int], num_frames: int, gaps: Sequence[int]
 ) -> list[int]:
     """Returns the sorted positions of a clip's sampled frames, their contexts and its background frames."""

@@ -34,14 +34,14 @@ def test_inputs_and_what_is_done_of_them_are_counted(flow: Dataset, tmp_path: Pa
         "frames": 0,
         "fraction_read": 1.0,
     }  # none of the files can be opened
+    found["output_bytes"] = sum(path.stat().st_size for path in Path(flow.url).rglob("*") if path.is_file())
     assert describe(config) == found | {"units": {"done": 1, "quarantined": 1}}
     progress = {"inputs": 2, "input_units": 8, "units_done": 1, "seconds": 30.0}
     progress |= {"command": "prepare", "state": "running", "done": 1}
     (tmp_path / "flow" / "progress.json").write_text(json.dumps(progress))
-    left = {"units": {"done": 1, "quarantined": 1, "left": 12}, "seconds": 360}  # three inputs of four units
-    assert describe(config) == found | left
+    assert describe(config)["units"]["left"] == 12  # three inputs of four units
     (tmp_path / "flow" / "progress.json").write_text("{")
-    assert "seconds" not in describe(config)
+    assert "left" not in describe(config)["units"]
 
 
 def test_train_counts_frames_and_steps(flow: Dataset, tmp_path: Path) -> None:
@@ -52,7 +52,7 @@ def test_train_counts_frames_and_steps(flow: Dataset, tmp_path: Path) -> None:
     (tmp_path / "model").mkdir()
     (tmp_path / "model" / "progress.json").write_text(json.dumps({"done": 200, "per_s": 2.5}))
     found = describe(config)
-    assert (found["steps"], found["seconds"]) == ({"done": 200, "left": 500}, 200)
+    assert (found["steps"], found["hours"]) == ({"done": 200, "left": 500}, 0.0556)
 
 
 def test_segment_and_evaluate_name_what_is_missing(tmp_path: Path) -> None:

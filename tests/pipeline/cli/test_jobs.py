@@ -92,6 +92,25 @@ def test_one_command_is_one_job_until_it_ends_and_its_exit_code_arrives(cluster:
 
 
 @pytest.mark.slow
+def test_a_submitted_dry_run_plans_the_rest_from_a_rehearsal_and_asks_for_no_gpu(cluster: Cluster) -> None:
+    output = f"{cluster.root}/planned"
+    for letter in "abcdefgh":
+        storage.write_bytes(f"{cluster.root}/corpus/{letter}.mp4", cluster.video)
+    whole = (*cluster.submit, f"videos={cluster.root}/corpus", f"output={output}")
+    rehearsal = cluster.gwm(*whole, "part=1/2", "--follow")
+    assert rehearsal.returncode == 0, rehearsal.stdout
+    before = [*storage.list_details(output)]
+    planned = cluster.gwm(*whole, "device=cuda", "--dry-run")
+    assert planned.returncode == 0, planned.stdout
+    plan = json.loads(planned.stdout.splitlines()[-1])
+    assert (plan["frames"], plan["rehearsal"]["engine"]) == (8 * 6, "Ray Data")
+    assert min(plan["hours"], plan["rehearsal"]["cpus"], plan["output_bytes"]) > 0
+    refused = cluster.gwm(*whole, "decode.stride=2", "--dry-run")
+    assert (refused.returncode, "was made with decode.stride=1" in refused.stdout) == (1, True)
+    assert [*storage.list_details(output)] == before
+
+
+@pytest.mark.slow
 def test_parts_that_are_submitted_at_once_do_all_inputs_once(cluster: Cluster) -> None:
     names, output = [f"{letter}.mp4" for letter in "abcdefgh"], f"{cluster.root}/shared"
     for name in names:
