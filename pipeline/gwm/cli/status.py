@@ -3,7 +3,7 @@
 import json
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
@@ -24,6 +24,8 @@ Line = dict[str, Any]
 
 WATCHED_S = 2.5 * HEARTBEAT_S
 """How long a state whose time is far from this machine's is watched for a change, before its job is called silent."""
+AT_PRESENT = ("waiting_for", "phase", "phase_progress", "gpu_utilisation", "bottleneck", "advice")
+"""What only the row of a running job may have. On a terminal, these stand below the table, which has no room."""
 
 
 def show_jobs(address: str | None) -> None:
@@ -52,7 +54,7 @@ def show_jobs(address: str | None) -> None:
 
 
 def show_outputs(urls: Sequence[str]) -> None:
-    """Prints a row for each job of these outputs: counts of work by status, the rate, and the remaining time."""
+    """Prints a row for each job of these outputs: its counts, its rate, what limits it, and the remaining time."""
     _show("outputs", [line for url in urls for line in output_status(url)])
 
 
@@ -73,7 +75,11 @@ def output_status(url: str) -> list[Line]:
     rows += [(job, "interrupted") for job in jobs if job.state != "finished" and not may_be_alive(job)]
     rows += [(job, "damaged") for job in jobs if job.state == "damaged"]
     rows += [(job, _silence(job)) for job in jobs if job in silent]
-    rows += [(job, "running") for job in jobs if may_be_alive(job) and job not in silent]
+    rows += [
+        (job, "waiting" if "waiting_for" in job.progress else "running")
+        for job in jobs
+        if may_be_alive(job) and job not in silent
+    ]
     is_shared = len({inputs_url(job, root) for job in jobs} - {""}) > 1
     lines = {}
     for job, state in rows:
@@ -117,7 +123,20 @@ def _line(url: str, job: JobState, state: str, inputs: str = "") -> Line:
         "total": done if is_finished else progress.get("total"),
         "per_s": progress.get("per_s"),
         "left_s": 0.0 if is_finished else progress.get("left_s"),
+        **(_at_present(progress) if state in ("running", "waiting") else {}),
     }
+
+
+def _at_present(progress: Mapping[str, Any]) -> Line:
+    """Returns what a job does now, and the rates and the bottleneck of its last minute."""
+    recent = progress.get("recent", {})
+    line = {**recent.get("rates", {})}
+    if line:
+        line["per_s"] = line.pop(f"{progress['unit']}_per_s")
+    known = {**progress, **recent, **progress.get("shown", {})}
+    if known.get("phase") not in (None, "segmenter_steps") and progress["done"] == progress["total"]:
+        line["left_s"] = None  # the steps do not tell how long the later phases take
+    return line | {name: known[name] for name in AT_PRESENT if known.get(name) is not None}
 
 
 def _show(title: str, lines: Sequence[Line]) -> None:
@@ -127,8 +146,13 @@ def _show(title: str, lines: Sequence[Line]) -> None:
             print_result(json.dumps(line) + "\n")
         return
     columns = [*dict.fromkeys(key for line in sorted(lines, key=len, reverse=True) for key in line)]
+    columns = [column for column in columns if column not in AT_PRESENT]
     table = Table(*(columns or ["none"]), title=title, title_justify="left")
     for line in lines:
         values = (line.get(column) for column in columns)
         table.add_row(*("" if value is None else escape(printable(str(value))) for value in values))
     Console().print(table)
+    for line in lines:
+        if words := [f"{name}: {line[name]}" for name in AT_PRESENT if name in line]:
+            job = " ".join(filter(None, map(line.get, ("output", "inputs", "part"))))
+            print_result("\n  ".join(map(printable, [job, *words])) + "\n")

@@ -12,6 +12,7 @@ from gwm.common.console import counted, printable, say, without_secrets
 from gwm.common.errors import GwmError
 from gwm.config import EvaluateConfig
 from gwm.engine.liveness import SECONDS_BETWEEN_LOOKS, SILENT_AFTER_S, running_elsewhere
+from gwm.engine.marking import waiting_for
 from gwm.extras.evaluate.unlabelled.kinds import unlabelled_kind
 from gwm.formats.dataset import Dataset, kind_of
 from gwm.formats.flow_reader import flow_dataset_urls
@@ -118,16 +119,18 @@ def _wait_for(url: str) -> list[JobState]:
     """Returns the states of an output's jobs, once none of them writes into it."""
     jobs = read_states(url)
     running = running_elsewhere(jobs)
-    if running:
-        say(f"gwm: waiting for the gwm {running[0].command} that still writes {url}.")
+    if not running:
+        return jobs
+    say(f"gwm: waiting for the gwm {running[0].command} that still writes {url}.")
     changed_s = time.monotonic()
-    while running and time.monotonic() - changed_s < SILENT_AFTER_S:
-        time.sleep(SECONDS_BETWEEN_LOOKS)
-        jobs = read_states(url)
-        latest = running_elsewhere(jobs)
-        if any(job not in running for job in latest):
-            changed_s = time.monotonic()
-        running = latest
+    with waiting_for(without_secrets(storage.absolute(url))):
+        while running and time.monotonic() - changed_s < SILENT_AFTER_S:
+            time.sleep(SECONDS_BETWEEN_LOOKS)
+            jobs = read_states(url)
+            latest = running_elsewhere(jobs)
+            if any(job not in running for job in latest):
+                changed_s = time.monotonic()
+            running = latest
     return jobs
 
 

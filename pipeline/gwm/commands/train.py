@@ -96,7 +96,6 @@ def train(config: TrainConfig) -> dict[str, Any]:
         total_s = time.monotonic() - began_s
         seconds = log.seconds(total_s)
         bottleneck = of_training(seconds, on_gpu=bool(job.config.placement.train_worker.num_gpus))
-        run.logger.log_bottleneck(bottleneck)
         return _published(run.logger, training, summary | bottleneck, seconds | {"total": total_s})
 
 

@@ -45,17 +45,22 @@ def of_stages(seconds: Mapping[str, float], network: str, clocks: Clocks, *, on_
     which the workers of the `network` stage did not wait for other stages.
     """
     stages = {name: each for name, each in seconds.items() if name != WAITING}
-    if not stages.get(network) or not clocks.wall_s:
-        return {}
     on_ray = WAITING in seconds
+    if not (on_ray or network in stages) or not clocks.wall_s:
+        return {}
+    stages.setdefault(network, 0.0)
     waited_s = seconds[WAITING] if on_ray else max(0.0, clocks.wall_s - stages[network])
-    share = stages[network] / (stages[network] + waited_s)
+    share = stages[network] / (stages[network] + waited_s) if stages[network] else 0.0
     if share >= MOSTLY:
         bottleneck = network
-    elif on_ray and max(clocks.listing_s, clocks.cpu_s) > SATURATED * clocks.wall_s:
-        bottleneck = "listing" if clocks.listing_s > SATURATED * clocks.wall_s else "driver"
-    else:
+    elif clocks.listing_s > SATURATED * clocks.wall_s:
+        bottleneck = "listing"
+    elif on_ray and clocks.cpu_s > SATURATED * clocks.wall_s:
+        bottleneck = "driver"
+    elif any(stages.values()):
         bottleneck = max(stages.keys() - {network} or {network}, key=stages.__getitem__)
+    else:
+        return {}
     busy = {name: each / clocks.wall_s for name, each in stages.items()}
     busy |= {"driver": clocks.cpu_s / clocks.wall_s} if on_ray else {}
     return _summary(busy, share, bottleneck, waited_s if on_gpu else 0.0)

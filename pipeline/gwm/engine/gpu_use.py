@@ -8,15 +8,19 @@ import re
 import socket
 import sys
 import time
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cache
+from statistics import fmean
 from threading import Event, Lock, Thread
 from typing import Any, NamedTuple
 
 SECONDS_BETWEEN_SAMPLES = 2.0
 SECONDS_BETWEEN_LOGS = 30.0
+LOGS_AVERAGED = 2
+"""The recent utilisation is the mean over so many intervals between logs, which is a minute."""
 TIMEOUT_S = 10.0
 
 
@@ -112,20 +116,45 @@ class GpuUse:
         self._sums: dict[str, _Sums] = {}
         self._lock = Lock()
         self._is_on_ray = False
-        self._began_s = time.monotonic()
+        self._recent = deque[tuple[float, Sample]]()
+        """The latest samples, each with the time of its arrival."""
 
     def add(self, samples: Iterable[Sample]) -> None:
         """Counts some samples."""
         with self._lock:
+            now_s = time.monotonic()
             for sample in samples:
                 self._sums.setdefault(sample.gpu, _Sums()).add(sample)
+                self._recent.append((now_s, sample))
+            while self._recent and self._recent[0][0] < now_s - LOGS_AVERAGED * SECONDS_BETWEEN_LOGS:
+                self._recent.popleft()
 
     def figures(self) -> dict[str, dict[str, float]]:
         """Returns each GPU's mean `utilisation`, from 0 to 1, and its `peak_memory_bytes`, as far as it tells them."""
-        if self._is_on_ray:
-            self.add(_samples_of_workers())
+        self._update()
         with self._lock:
             return {gpu: sums.figures() for gpu, sums in sorted(self._sums.items())}
+
+    def recent_utilisations(self) -> dict[str, float]:
+        """Returns the mean utilisation of each GPU that has told it in the last minute."""
+        self._update()
+        by_gpu = defaultdict[str, list[float]](list)
+        with self._lock:
+            for _, sample in self._recent:
+                if sample.utilisation is not None:
+                    by_gpu[sample.gpu].append(sample.utilisation)
+        return {gpu: round(fmean(values), 3) for gpu, values in by_gpu.items()}
+
+    def _update(self) -> None:
+        self.add(_samples_of_workers() if self._is_on_ray else ())
+
+    def _metrics(self) -> dict[str, float]:
+        """Returns the recent utilisations and the peaks of memory for MLflow, such as `gpu_utilisation/node-0`."""
+        metrics = {f"gpu_utilisation/{gpu}": each for gpu, each in self.recent_utilisations().items()}
+        for gpu, figures in self.figures().items():
+            if "peak_memory_bytes" in figures:
+                metrics[f"gpu_peak_memory_bytes/{gpu}"] = figures["peak_memory_bytes"]
+        return metrics
 
     def summary(self) -> dict[str, Any]:
         """Returns the entry `gpus` of a summary, if any GPU was measured."""
@@ -135,13 +164,14 @@ class GpuUse:
     def clear(self) -> None:
         """Begins anew, for the next command."""
         with self._lock:
-            self._sums, self._began_s = {}, time.monotonic()
+            self._sums.clear()
+            self._recent.clear()
 
     @contextmanager
-    def watching(self, log: Callable[[Mapping[str, float], int], None], *, on_ray: bool) -> Iterator[None]:
+    def watching(self, log: Callable[[Mapping[str, float], float], None], *, on_ray: bool) -> Iterator[None]:
         """Collects the samples of Ray's workers, or else of this process's GPU, and logs the figures now and then.
 
-        `log` gets them as metrics, with the seconds since the command began as their step.
+        `log` gets them as metrics, with the time of day.
         """
         is_over = Event()
         self._is_on_ray = on_ray
@@ -149,7 +179,7 @@ class GpuUse:
 
         def keep_logging() -> None:
             while not is_over.wait(SECONDS_BETWEEN_LOGS):
-                log(metrics_of(self.figures()), round(time.monotonic() - self._began_s))
+                log(self._metrics(), time.time())
 
         Thread(target=keep_logging, name="gwm-gpu-log", daemon=True).start()
         if not on_ray:
@@ -160,13 +190,8 @@ class GpuUse:
             yield
         finally:
             is_over.set()
-            log(metrics_of(self.figures()), round(time.monotonic() - self._began_s))
+            log(self._metrics(), time.time())
             self._is_on_ray = False
-
-
-def metrics_of(figures: Mapping[str, Mapping[str, float]]) -> dict[str, float]:
-    """Returns the figures of some GPUs as metrics for MLflow, such as `gpu_utilisation/node-0`."""
-    return {f"gpu_{name}/{gpu}": value for gpu, values in figures.items() for name, value in values.items()}
 
 
 def _samples_of_workers() -> list[Sample]:

@@ -15,9 +15,12 @@ from gwm.common.errors import GwmError
 from gwm.config import PrepareConfig, SegmentConfig
 from gwm.engine.bottleneck import Clocks, of_stages
 from gwm.engine.executor import Executor, Stages
+from gwm.engine.inputs_read import inputs_read
 from gwm.engine.job import Job
 from gwm.engine.progress import JobProgress, UnitTotals, write_summary
 from gwm.engine.resources import network_stage
+from gwm.engine.stage_clock import STAGE_CLOCK
+from gwm.engine.watch import Totals, Watch, Work
 from gwm.formats.manifest import PartWriter, ShardEntry
 from gwm.formats.manifest import totals as sums_of
 from gwm.resume.failed_inputs import failed_inputs, failures
@@ -33,6 +36,7 @@ NO_TOTALS = dict.fromkeys(
     ("rows", "bytes", "errors", "units_done", "units_skipped", "units_quarantined"), 0.0
 )
 """Totals of zero are sent too, or MLflow would go on showing those of an earlier run."""
+LISTING, DRIVER = "listing", "driver"
 
 
 def engine_of(command: str, *, on_ray: bool) -> str:
@@ -55,9 +59,11 @@ class JobRun:
     """The output's shards, once `sum_up` has listed them."""
     began: float = field(default_factory=time.monotonic)
     clocks: Clocks = field(default_factory=Clocks)
+    watch: Watch = field(default_factory=Watch)
     has_planned: bool = False
     is_main: bool = True
     """Whether this job makes the command's output. Only this job's totals and datasets are logged to MLflow."""
+    _inputs: JobInputs | None = None
     _passing_failure: dict[str, str] | None = None
     """The `source` and `reason` of the first unit that failed for a reason that may pass, and so left no record."""
     _stage_seconds: Counter[str] = field(default_factory=Counter)
@@ -79,6 +85,7 @@ class JobRun:
         `grouped` turns the listed inputs into what the first stage takes.
         """
         config: PrepareConfig | SegmentConfig = self.job.config
+        self._inputs = inputs
         manifest, sent_s, reached = PartWriter(self.job.output.url), -math.inf, 0
 
         def pending() -> Iterable[Any]:
@@ -91,6 +98,7 @@ class JobRun:
             return grouped(self.progress.counted(self.totals, self._timed(left)))
 
         began_s, cpu_s = time.monotonic(), time.process_time()
+        self.watch.follow(self._work())
         try:
             for outcome in self.executor.run(stages, pending):
                 if outcome.entry is not None:
@@ -117,6 +125,7 @@ class JobRun:
                     sent_s = time.monotonic()
                 yield outcome
         finally:
+            self.watch.follow(None)
             manifest.write()
             inputs.forget_manifest(self.job.output)
             self._send_sums()
@@ -124,11 +133,33 @@ class JobRun:
             self.clocks.cpu_s += time.process_time() - cpu_s
 
     def _timed(self, listed: Iterable[T]) -> Iterator[T]:
-        began_s = time.monotonic()
-        for each in listed:
-            self.clocks.listing_s += time.monotonic() - began_s
+        for each, seconds in STAGE_CLOCK.timed(LISTING, listed):
+            self.clocks.listing_s += seconds
             yield each
-            began_s = time.monotonic()
+
+    def _work(self) -> Work:
+        """Returns the stages as the watch follows them. Their seconds include those of unfinished units."""
+        own, of_workers = Counter[str](), dict[str, float]()
+
+        def seconds() -> Totals:
+            own.update(STAGE_CLOCK.take())
+            if not self.executor.on_ray:
+                return {**own, DRIVER: 0.0}
+            from gwm.engine.progress_relay import stage_seconds_of_workers
+
+            of_workers.update(stage_seconds_of_workers() or {})
+            return {**of_workers, LISTING: own[LISTING], DRIVER: time.process_time()}
+
+        def bottleneck(seconds: Totals, wall_s: float) -> dict[str, Any]:
+            stages = {**seconds}
+            clocks = Clocks(wall_s=wall_s, cpu_s=stages.pop(DRIVER), listing_s=stages.pop(LISTING, 0.0))
+            return self._bottleneck(stages, clocks)
+
+        return Work(seconds, bottleneck)
+
+    def _bottleneck(self, seconds: Mapping[str, float], clocks: Clocks) -> dict[str, Any]:
+        network, place = network_stage(self.job.config)
+        return of_stages(seconds, network, clocks, on_gpu=bool(place.num_gpus))
 
     def _send_sums(self) -> None:
         if self.is_main:
@@ -138,7 +169,9 @@ class JobRun:
         """Returns, for summary.json, the `bytes` written, counts of omitted inputs, and totals over all shards."""
         self.entries = entries = self.job.output.table()
         sums = asdict(sums_of(entries))
-        if self.is_main:
+        if self.is_main and self.logger.is_tracking:
+            if self._inputs is not None:
+                self.logger.use_dataset(inputs_read(self._inputs, self.job.output, entries))
             self.logger.log_dataset(self.job.output.url, entries, context="output")
             self.logger.log_output({name.removeprefix("num_"): count for name, count in sums.items()})
         counts = {"gone": self.totals.num_gone, "noai": self.totals.num_noai}
@@ -170,9 +203,6 @@ class JobRun:
         """Writes and returns summary.json: counts of done, skipped and failed work, timings, and the given values."""
         seconds = {**self.totals.seconds, "total": time.monotonic() - self.began}
         seconds.pop(WAITING, None)
-        network, place = network_stage(self.job.config)
-        busy = of_stages(self._stage_seconds, network, self.clocks, on_gpu=bool(place.num_gpus))
-        if self.is_main:
-            self.logger.log_bottleneck(busy)
+        busy = self._bottleneck(self._stage_seconds, self.clocks)
         counts = counts or self.totals.units
         return write_summary(self.job, counts=counts, seconds=seconds, engine=self.engine, **values, **busy)

@@ -66,6 +66,7 @@ class JobMark:
         """The states of this job's earlier runs, once it has taken their place."""
         self._nearest_folder = _nearest_folder(self.output)
         self._progress: Callable[[], Mapping[str, Any]] = dict
+        self._awaited: dict[str, str] = {}
         self._shows_progress = False
         """Whether the progress file follows this state. A run that had nothing to do leaves a finished one alone."""
         self.has_finished_work = False
@@ -147,6 +148,11 @@ class JobMark:
     def unfinished_inputs(self) -> Sequence[str]:
         """The unfinished outputs that the job has taken."""
         return self._job.unfinished_inputs
+
+    def record_wait(self, awaited: str | None) -> None:
+        """Records what the job waits for, or that it waits no longer."""
+        self._awaited = {"waiting_for": awaited} if awaited else {}
+        self._write()
 
     def follow(self, progress: Callable[[], Mapping[str, Any]]) -> None:
         """Adds what a function returns to the state from now on, and shows the state in the progress file."""
@@ -281,7 +287,7 @@ class JobMark:
         with self._writing:
             if self._is_over.is_set():
                 return
-            progress = {**self._progress(), **liveness.sign_of_life()}
+            progress = {**self._progress(), **self._awaited, **liveness.sign_of_life()}
             self._job = job_states.write_state(self.output, replace(self._job, progress=progress, **changes))
             if is_last:
                 self._is_over.set()
@@ -306,6 +312,16 @@ def accept_inputs(inputs: "JobInputs") -> None:
     """Tells the mark of the running command, if there is one, that its job has passed its checks and has an output."""
     if mark := mark_of(inputs.config.output):
         mark.accept(inputs)
+
+
+@contextmanager
+def waiting_for(awaited: str) -> Iterator[None]:
+    """Says in the states of the running command, if there is one, what it waits for within this context."""
+    for mark in _marks.get():
+        mark.record_wait(awaited)
+    yield
+    for mark in _marks.get():
+        mark.record_wait(None)
 
 
 def unfinished_inputs(output: str) -> dict[str, list[str]]:

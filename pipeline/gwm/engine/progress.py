@@ -207,6 +207,10 @@ class JobProgress(Progress):
         """Whether the output is finished when this progress ends."""
         self.frames_were_asked = False
         """Whether the user has set `frames=true`, and so needs no warning that folders of images count as videos."""
+        self._done_earlier = 0
+        """The steps that a resumed training has taken in earlier runs."""
+        self.recent: Mapping[str, Any] = {}
+        """What `engine/watch.py` has seen of the last minute."""
 
     def __enter__(self) -> "JobProgress":
         self._metrics.show(progress_total=self._total)
@@ -243,6 +247,23 @@ class JobProgress(Progress):
         )
         if self._totals is not None:
             self._metrics.count(self._totals)
+
+    def restart_rate(self) -> None:
+        """Leaves the time and the work so far out of the rates."""
+        super().restart_rate()
+        self._done_earlier = self._done
+
+    @property
+    def phase(self) -> Field:
+        """The current phase of a training."""
+        return self._fields.get("phase")
+
+    def counts(self) -> dict[str, float]:
+        """Returns the work of this run so far, by what it is counted in, with the units that are under way."""
+        if self._totals is None:
+            return {self._unit: self._done + self._begun - self._done_earlier}
+        rows = ROWS_OF[self._command]
+        return {self._unit: self._totals.units["done"] + self._begun, rows: self._totals.num_rows}
 
     def _note_plans(self, input_units: Sequence[int]) -> None:
         self._plans += input_units
@@ -308,4 +329,5 @@ class JobProgress(Progress):
             **self._pace(),
             **({} if self._totals is None else self._totals.progress()),
             "shown": {**self._fields},
+            **({"recent": self.recent} if self.recent else {}),
         }

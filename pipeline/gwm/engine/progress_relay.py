@@ -5,7 +5,9 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import cache
 from threading import Event, Lock, Thread
+from typing import Any
 from uuid import uuid4
 
 import ray
@@ -13,16 +15,47 @@ import ray
 from gwm.common.console import Progress
 from gwm.engine.gpu_use import report_from_worker
 from gwm.engine.shared_state import shared_state
-from gwm.resume.units import unbundled, unit_of
+from gwm.engine.stage_clock import STAGE_CLOCK
+from gwm.resume.units import WAITING, unbundled, unit_of
 
 SECONDS_BETWEEN_REPORTS = 2.0
 """The interval between a worker's reports. After STARTING_S, a unit that ends sooner, as on a GPU, reports nothing."""
 STARTING_S = 60.0
 """For this long after the start, quick units report too, because they may wait for workers that are still starting."""
+SECONDS_BETWEEN_TIMES = 10.0
+"""The interval at which a worker reports its time in each stage."""
 TIMEOUT_S = 10.0
 
 _sent_s = -math.inf
 """When this process last reported."""
+_has_network = Event()
+"""Set in a worker that holds a network, whose idle time counts as waiting."""
+
+
+@cache
+def _report_stage_seconds() -> None:
+    """Lets this worker send its time in each stage to the driver for as long as it lives."""
+
+    def keep_reporting(state: Any) -> None:
+        while True:
+            began_s = time.monotonic()
+            time.sleep(SECONDS_BETWEEN_TIMES)
+            seconds = STAGE_CLOCK.take()
+            if _has_network.is_set():
+                seconds[WAITING] = max(0.0, time.monotonic() - began_s - sum(seconds.values()))
+            if any(seconds.values()):
+                with suppress(Exception):
+                    state.add_stage_seconds.remote(seconds)
+
+    with suppress(Exception):  # a measurement must not end a job
+        Thread(target=keep_reporting, args=[shared_state()], name="gwm-stage-seconds", daemon=True).start()
+
+
+def stage_seconds_of_workers() -> dict[str, float] | None:
+    """Returns the time that the workers of this Ray job have spent in each stage, or None if Ray does not answer."""
+    with suppress(Exception):
+        return dict(ray.get(shared_state().stage_seconds.remote(), timeout=TIMEOUT_S))
+    return None
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +71,7 @@ class ProgressRelay:
 
         A unit without a name is reported under the worker's ID, until it ends.
         """
+        _report_stage_seconds()
         context = ray.get_runtime_context()
         worker, has_sent = context.get_actor_id() or context.get_task_id(), False
         quiet_since_s = -math.inf if time.time() - self.began_s < STARTING_S else time.monotonic()
@@ -73,6 +107,11 @@ class ProgressRelay:
         with suppress(Exception):
             shared_state().add_worker.remote(self.name)
         report_from_worker()
+
+    def announce_network(self) -> None:
+        """Tells the driver from now on how long this worker, which has loaded its network, waits for work."""
+        _has_network.set()
+        _report_stage_seconds()
 
     def has_worker(self) -> bool:
         """Whether any Ray worker that runs a neural network has reported that it has started."""

@@ -18,7 +18,7 @@ from gwm.config import AdaptConfig, DecodeLimits, Device, FrameSelection, TrainT
 from gwm.engine.executor import Executor
 from gwm.engine.failures import unwrap
 from gwm.engine.gpu_use import GPU_USE
-from gwm.engine.job import Job
+from gwm.engine.job import OUTPUTS, Job
 from gwm.engine.job_run import JobRun
 from gwm.engine.marking import INPUTS, mark_of, unfinished_inputs
 from gwm.engine.progress import JobProgress
@@ -27,6 +27,7 @@ from gwm.engine.resources import network_stage, say_device
 from gwm.engine.workload import Workload
 from gwm.formats.model import Model
 from gwm.tracking.mlflow_logger import MlflowLogger, Status, store_model
+from gwm.tracking.origin import ray_job
 from gwm.tracking.registered_model import tracking_uri
 
 ALWAYS_TRACKED = ("prepare", "train", "distill")
@@ -115,6 +116,8 @@ class Run:
                 or not workload.is_small()
             )
             self._logger = MlflowLogger.start(self.job) if is_tracked else MlflowLogger(None)
+            if self.job.model is not None and OUTPUTS.get(self.job.command) == "model":
+                self._logger.use_initial_model(self.job.model)
         return self._logger
 
     @contextmanager
@@ -138,6 +141,8 @@ class Run:
         progress.is_last, progress.frames_were_asked = is_last, self.options.frames is True
         is_main = job.command == self.job.command
         running = JobRun(job=job, logger=logger, progress=progress, executor=executor, is_main=is_main)
+        if executor.on_ray:
+            logger.set_tags({"gwm.ray_job": ray_job()})
         if is_main:
             logger.set_tags({"gwm.engine": running.engine})
             for name, urls in unfinished_inputs(job.output.url).items():
@@ -145,7 +150,8 @@ class Run:
         has_gpus = bool(network_stage(job.config)[1].num_gpus)
         with (
             progress,
-            GPU_USE.watching(logger.log_metrics, on_ray=executor.on_ray) if has_gpus else nullcontext(),
+            running.watch.showing(progress, logger),
+            GPU_USE.watching(logger.log_series, on_ray=executor.on_ray) if has_gpus else nullcontext(),
         ):
             yield running
 

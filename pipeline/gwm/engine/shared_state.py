@@ -14,12 +14,13 @@ MAX_GPU_SAMPLES = 100_000
 
 
 class SharedState:
-    """A Ray actor that holds which workers have started, their progress and GPU use, and their restarts."""
+    """A Ray actor that holds which workers have started, their progress, time and GPU use, and their restarts."""
 
     def __init__(self) -> None:
         self._fractions = defaultdict[str, dict[str, float]](dict)
         self._plans = defaultdict[str, list[int]](list)
         self._restarts = Counter[str]()
+        self._stage_seconds = Counter[str]()
         self._with_workers = set[str]()
         self._gpu_samples = deque[Any](maxlen=MAX_GPU_SAMPLES)
 
@@ -42,6 +43,14 @@ class SharedState:
     def take_reports(self, relay: str) -> tuple[dict[str, float], list[int]]:
         """Returns and forgets the latest completed fraction of each unit of work, and the plans."""
         return self._fractions.pop(relay, {}), self._plans.pop(relay, [])
+
+    def add_stage_seconds(self, seconds: dict[str, float]) -> None:
+        """Adds the time that a worker has spent in each stage since its last report."""
+        self._stage_seconds.update(seconds)
+
+    def stage_seconds(self) -> dict[str, float]:
+        """Returns the time that all workers have spent in each stage so far."""
+        return {**self._stage_seconds}
 
     def add_gpu_sample(self, sample: object) -> None:
         """Stores a worker's reading of its GPU, until the driver fetches it."""

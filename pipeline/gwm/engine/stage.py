@@ -18,6 +18,7 @@ from typing import Any, ClassVar, Generic, TypeVar
 from gwm.common.console import printable, without_secrets
 from gwm.common.errors import NothingToDoError, UnitError
 from gwm.common.placement import TaskPlacement
+from gwm.engine.stage_clock import STAGE_CLOCK
 from gwm.formats.dataset import Dataset
 from gwm.inputs.files import InputAwayError
 from gwm.resume.units import Bundle, Ended, Failure, Outcome, Unit, add_seconds, bare, unit_of
@@ -79,19 +80,16 @@ class Stage(Generic[In, Out]):
         if isinstance(unit, Bundle):
             yield from self._each_of(unit)
             return
-        began = time.monotonic()
-        for result in self._work_or_failure(unit):
-            add_seconds(
-                result[:1] if isinstance(result, list) else [result], self.name(), time.monotonic() - began
-            )
+        for result, seconds in STAGE_CLOCK.timed(self.name(), self._work_or_failure(unit)):
+            add_seconds(result[:1] if isinstance(result, list) else [result], self.name(), seconds)
             yield result
-            began = time.monotonic()
 
     def do_together(self, units: Sequence[object]) -> None:
         """Runs `work_together` on those of some units of work that have not ended, and adds its time to the first."""
         pending: list[Any] = [unit for unit in units if not isinstance(unit, Ended | Bundle)]
         began = time.monotonic()
-        self.work_together(pending)
+        with STAGE_CLOCK.busy(self.name()):
+            self.work_together(pending)
         add_seconds(pending, self.name(), time.monotonic() - began)
 
     def _each_of(self, bundle: Bundle) -> Iterator[Any]:

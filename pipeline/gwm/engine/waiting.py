@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from threading import Event, Thread
 from typing import Any, NamedTuple
 
@@ -12,6 +12,7 @@ from gwm.common import local_ray
 from gwm.common.console import counted, say
 from gwm.common.errors import GwmError
 from gwm.engine import gpu_machines
+from gwm.engine.marking import waiting_for
 from gwm.engine.ray_start import machines
 
 SECONDS_BETWEEN_LOOKS = 1.0
@@ -75,7 +76,7 @@ def wait_for_first_machine(device: str, timeout_s: float) -> None:
     demands: list[Any] = []
     began_s = said_s = time.monotonic()
     say(f"gwm: waiting for {what} to join the Ray cluster.{advice}")
-    try:
+    with waiting_for(what), ExitStack() as cancelling:
         while not any(need.room_on(machines()) for need in needs):
             waited_s = time.monotonic() - began_s
             if 0 < timeout_s < waited_s:
@@ -84,13 +85,11 @@ def wait_for_first_machine(device: str, timeout_s: float) -> None:
                 resources = {"num_cpus": need.num_cpus, "num_gpus": need.num_gpus}
                 task: Any = ray.remote(lambda: None)
                 demands.append(task.options(**resources, label_selector=need.label_selector()).remote())
+                cancelling.callback(ray.cancel, demands[-1])
             if time.monotonic() - said_s >= SECONDS_BETWEEN_MESSAGES:
                 say(f"gwm: still waiting for {what} to join the Ray cluster.")
                 said_s = time.monotonic()
             time.sleep(SECONDS_BETWEEN_LOOKS)
-    finally:
-        for demand in demands:
-            ray.cancel(demand)
 
 
 def no_machine_error(what: str, timeout_s: float) -> GwmError:

@@ -373,6 +373,7 @@ class _NetworkWorker(DeviceWorker):
     def __init__(self, relay: ProgressRelay, **arguments: Any) -> None:
         relay.announce_worker()
         super().__init__(**arguments)
+        relay.announce_network()
         self._relay = relay
         self._idle_since_s: float | None = None
 

@@ -36,6 +36,7 @@ from gwm.tracking.mlflow_run import (
     EXPERIMENT_NAME_VARIABLE,
     METRICS_IN_BATCH,
     RESTS_ON_TAG,
+    WARNING_TAG,
     DatasetUse,
     MetricValue,
     MlflowRun,
@@ -44,7 +45,7 @@ from gwm.tracking.mlflow_run import (
     is_refusal,
     tracking_at,
 )
-from gwm.tracking.registered_model import copy_segmenter, tracking_uri
+from gwm.tracking.registered_model import copy_segmenter, registered_name, tracking_uri
 from gwm_model.errors import first_line
 from gwm_model.provenance import in_one_line
 
@@ -61,6 +62,8 @@ SQLITE = re.compile(r"sqlite(?:\+\w+)?:///([^?]+)")
 FINISH_TIMEOUT_S = 30.0
 MODEL_TIMEOUT_S = 600.0
 """The timeout for uploading a model, which has some hundred megabytes and is worth waiting for."""
+NAMED_BY_WATCH = ("phase", "bottleneck", "advice")
+"""The texts of a running job's last minute, and then of its summary, that are tags."""
 
 Request = Callable[[MlflowRun], None]
 Entry = MetricValue | Request | threading.Event
@@ -136,7 +139,7 @@ class MlflowLogger:
                 output=output,
                 fingerprint=job.fingerprint,
                 version=version(),
-                params={key: str(value) for key, value in flatten(job.config).items()},
+                params=_params(job),
                 part=job.part,
             ),
             watches_machine=config.system_metrics,
@@ -175,8 +178,13 @@ class MlflowLogger:
         self.log_metrics({f"output/{name}": value for name, value in figures.items()})
 
     def log_result(self, summary: Mapping[str, Any]) -> None:
-        """Tags the run with the warning of a command that has ended, and uploads the reports in its output."""
-        self._put(lambda run: run.set_warning(summary.get("warning", "")))
+        """Logs the summary of a command that has ended, prints its advice, and uploads the reports in its output."""
+        self.set_tags({WARNING_TAG: summary.get("warning", "")})
+        if summary.get("units", {}).get("done"):  # a rerun without work would replace the figures with zeros
+            self.log_metrics(_speed_metrics(summary))
+            self._tag_speed(summary)
+        if "advice" in summary:
+            say(f"gwm: {summary['advice']}")
         if "rests_on" in summary:
             self.set_tags({RESTS_ON_TAG: in_one_line(summary["rests_on"])})
         if FLOW_WEIGHTS_KEY in summary:
@@ -185,14 +193,19 @@ class MlflowLogger:
         if summary["command"] == "segment":  # it may have trained a model
             self._put(partial(_upload_report, summary["output"], "model"))
 
-    def log_bottleneck(self, summary: Mapping[str, Any]) -> None:
-        """Logs the stages' utilisation and prints the advice on the bottleneck, if the job's summary has them."""
-        if "bottleneck" in summary:
-            busy = {f"busy_workers/{stage}": value for stage, value in summary["busy_workers"].items()}
-            self.log_metrics({**busy, "network_busy": summary["network_busy"]})
-            self.set_tags({"gwm.bottleneck": summary["bottleneck"]})
-        if "advice" in summary:
-            say(f"gwm: {summary['advice']}")
+    def log_series(self, metrics: Mapping[str, float], at_s: float) -> None:
+        """Logs metrics that were measured at a time of day, and belong to no step."""
+        self._put(lambda run: run.log_series(metrics, int(at_s * 1000)))
+
+    def log_recent(self, recent: Mapping[str, Any]) -> None:
+        """Logs what `engine/watch.py` has seen of a running job, as metrics such as `recent/network_busy` and tags."""
+        self.log_series(
+            {f"recent/{name}": each for name, each in _speed_metrics(recent).items()}, time.time()
+        )
+        self._tag_speed(recent)
+
+    def _tag_speed(self, values: Mapping[str, Any]) -> None:
+        self.set_tags({f"gwm.{name}": values.get(name, "") for name in NAMED_BY_WATCH})
 
     def log_picture(self, name: str, encoded: bytes, step: int) -> None:
         """Logs an encoded image of the run's results at a step."""
@@ -201,24 +214,36 @@ class MlflowLogger:
     def log_dataset(self, url: str, shards: Collection[ShardEntry], *, context: str) -> None:
         """Logs a sharded dataset that the run reads or writes. Its content digest links the runs that share it."""
         if self._description is not None:
-            use = DatasetUse(
-                url=storage.absolute(url),
-                digest=content_digest(shards),
-                num_shards=len(shards),
-                num_rows=int(shards.num_rows.sum())
+            num_rows = (
+                int(shards.num_rows.sum())
                 if isinstance(shards, ShardIndex)
-                else sum(shard.num_rows for shard in shards),
-                context=context,
+                else sum(shard.num_rows for shard in shards)
             )
-            self._put(lambda run: run.log_dataset(use))
+            profile = {"num_shards": len(shards), "num_rows": num_rows}
+            self.use_dataset(
+                DatasetUse(
+                    url=storage.absolute(url), digest=content_digest(shards), profile=profile, context=context
+                )
+            )
 
-    def use_model(self, sha256: str) -> None:
+    def use_dataset(self, use: DatasetUse) -> None:
+        """Logs any dataset that the run reads or writes."""
+        self._put(lambda run: run.log_dataset(use))
+
+    def use_initial_model(self, model: Model) -> None:
+        """Records the model that a training starts from as an input: as a dataset, if it is no logged model."""
+        files = DatasetUse(url=model.url, digest=model.sha256[:32], profile={}, context="initial_model")
+        self.use_model(model.sha256, or_else=files)
+
+    def use_model(self, sha256: str, or_else: DatasetUse | None = None) -> None:
         """Records the logged model with this SHA-256, if there is one, as an input of the run."""
 
         def use(run: MlflowRun) -> None:
             model_id = find_logged_model(run, sha256)
             if model_id is not None:
                 run.use_model(model_id)
+            elif or_else is not None:
+                run.log_dataset(or_else)
 
         self._put(use)
 
@@ -257,7 +282,7 @@ class MlflowLogger:
         return reason
 
     def set_tags(self, tags: Mapping[str, object]) -> None:
-        """Sets or replaces tags of the run."""
+        """Sets or replaces tags of the run. An empty value removes its tag."""
         self._put(lambda run: run.set_tags({name: str(value) for name, value in tags.items()}))
 
     def flush(self, timeout_s: float = FINISH_TIMEOUT_S) -> int:
@@ -357,6 +382,21 @@ class MlflowLogger:
                 return True
         self._is_out = True
         return False
+
+
+def _params(job: "Job[Any]") -> dict[str, str]:
+    """Returns a job's options. A model from MLflow has its name there, in place of the path of its copy."""
+    params = {key: str(value) for key, value in flatten(job.config).items()}
+    for key in params.keys() & {"model", "initial_model"}:
+        params[key] = registered_name(params[key], job.output.url) or params[key]
+    return params
+
+
+def _speed_metrics(values: Mapping[str, Any]) -> dict[str, float]:
+    """Returns the rates, seconds and shares in a summary as metrics, such as `seconds/decode_clip`."""
+    groups = ("rates", "seconds", "busy_workers")
+    metrics = {f"{group}/{name}": each for group in groups for name, each in values.get(group, {}).items()}
+    return metrics | {name: values[name] for name in values.keys() & {"network_busy"}}
 
 
 def _chosen_experiment(config: TrackingConfig) -> tuple[str | None, str | None]:

@@ -17,6 +17,7 @@ import PIL.Image
 
 from gwm.common.console import without_secrets
 from gwm.common.errors import GwmError, missing_package
+from gwm.tracking.origin import user_name
 
 LONGEST_PARAM = 6000
 LONGEST_TAG = 5000
@@ -86,14 +87,14 @@ class MetricValue:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DatasetUse:
-    """A sharded dataset that a run reads or writes, identified by its content rather than its location."""
+    """A dataset that a run reads or writes, identified by its content rather than its location."""
 
     url: str
     digest: str
-    num_shards: int
-    num_rows: int
+    profile: Mapping[str, int]
+    """Its counts, such as `num_rows`."""
     context: str
-    """The dataset's role in the run: training, evaluation, or output."""
+    """The dataset's role in the run: input, training, evaluation, initial_model or output."""
 
 
 def import_mlflow() -> Any:
@@ -147,6 +148,8 @@ class MlflowRun:
 
     def __init__(self, description: RunDescription) -> None:
         self._logged_step = -1
+        self._began_ms = 0
+        self._tag_names = set[str]()
         self._totals_step: int | None = None
         """The highest step at which this or an earlier command has logged totals; None until it is needed."""
         self.uri = description.uri
@@ -180,27 +183,32 @@ class MlflowRun:
         if self._totals_step is None:
             earlier = self.client.get_metric_history(self.run_id, next(iter(totals)))
             self._totals_step = max((metric.step for metric in earlier), default=0)
-        self._totals_step = step = max(step, self._totals_step)
+        self._totals_step = max(step, self._totals_step)
+        self._log_at(totals, self._totals_step, timestamp_ms)
+
+    def log_series(self, metrics: Mapping[str, float], timestamp_ms: int) -> None:
+        """Sends metrics whose step is the age of the run in seconds, so that those of a rerun follow the earlier."""
+        self._log_at(metrics, max(0, timestamp_ms - self._began_ms) // 1000, timestamp_ms)
+
+    def _log_at(self, metrics: Mapping[str, float], step: int, timestamp_ms: int) -> None:
         self.log_metrics(
             [
                 MetricValue(
                     name=name, value=value, step=step, timestamp_ms=timestamp_ms, is_of_training=False
                 )
-                for name, value in totals.items()
+                for name, value in metrics.items()
             ]
         )
 
     def set_tags(self, tags: Mapping[str, str]) -> None:
-        """Sets or replaces tags."""
+        """Sets or replaces tags. An empty value removes the tag, also that of an earlier command."""
         for name, value in tags.items():
-            self.client.set_tag(self.run_id, name, tag_value(value))
-
-    def set_warning(self, warning: str) -> None:
-        """Tags the run with a warning. An empty one removes that of an earlier command."""
-        if warning:
-            self.set_tags({WARNING_TAG: warning})
-        elif WARNING_TAG in self.client.get_run(self.run_id).data.tags:
-            self.client.delete_tag(self.run_id, WARNING_TAG)
+            if value:
+                self.client.set_tag(self.run_id, name, tag_value(value))
+                self._tag_names.add(name)
+            elif name in self._tag_names:
+                self.client.delete_tag(self.run_id, name)
+                self._tag_names.remove(name)
 
     def log_picture(self, name: str, encoded: bytes, step: int) -> None:
         """Logs an encoded image under a name and a step; the run's page shows such images by step."""
@@ -208,16 +216,16 @@ class MlflowRun:
             self.client.log_image(self.run_id, picture, key=name, step=step)
 
     def log_dataset(self, use: DatasetUse) -> None:
-        """Records a sharded dataset that this run reads or writes."""
+        """Records a dataset that this run reads or writes."""
         from mlflow.entities import Dataset, DatasetInput, InputTag
 
         url = without_secrets(use.url)
         dataset = Dataset(
-            name=PurePosixPath(url).name,
+            name=PurePosixPath(url).name or url,
             digest=use.digest,
             source_type=url.rpartition("://")[0] or "local",
             source=json.dumps({"uri": url}),
-            profile=json.dumps({"num_shards": use.num_shards, "num_rows": use.num_rows}),
+            profile=json.dumps(use.profile),
         )
         context = InputTag("mlflow.data.context", use.context)
         self.client.log_inputs(self.run_id, datasets=[DatasetInput(dataset, tags=[context])])
@@ -247,11 +255,13 @@ class MlflowRun:
         run = self._find(experiment_id, description)
         if run is None:
             name = f"{description.command} {PurePosixPath(description.output).name} {description.part or ''}"
-            run = self.client.create_run(experiment_id, tags=_tags(description), run_name=name.strip())
+            tags = _tags(description) | {"mlflow.user": user_name()}
+            run = self.client.create_run(experiment_id, tags=tags, run_name=name.strip())
         else:
             self.client.update_run(run.info.run_id, status="RUNNING")
             self._logged_step = int(run.data.metrics.get("step", -1))
             self._tag_changes(run, description)
+        self._began_ms, self._tag_names = int(run.info.start_time), {*run.data.tags}
         known = run.data.params
         self._log_params(
             run.info.run_id, {key: value for key, value in description.params.items() if key not in known}

@@ -139,6 +139,15 @@ def _check_alias(alias: str, target: str, folder: str, output: str) -> None:
             )
 
 
+def registered_name(url: str, output: str) -> str | None:
+    """Returns MLflow's name of the model that `model_folder` has copied to this URL; None for any other."""
+    from gwm.tracking.mlflow_models import MODEL_URI
+
+    copies = storage.join(output, COPIES) + "/"
+    name = PREFIX + url.removeprefix(copies)
+    return name if url.startswith(copies) and MODEL_URI.fullmatch(name) else None
+
+
 def lasting_name(model: str, tracking: TrackingConfig) -> str:
     """Resolves a registry name to its immutable form: models:/NAME/VERSION or models:/MODEL_ID."""
     return f"{PREFIX}{_find(model, tracking)[0].name}"

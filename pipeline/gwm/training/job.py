@@ -1,16 +1,19 @@
 """The job that trains a segmenter on flow shards: all of `gwm train`, and the last step of adapting to videos."""
 
 import json
+import time
 from dataclasses import dataclass, replace
 from typing import Literal
 
 from gwm.common.console import say
 from gwm.common.errors import GwmError
 from gwm.config import TrainConfig
+from gwm.engine.bottleneck import of_training
 from gwm.engine.job import Job
 from gwm.engine.resolve import resolve, with_backbone
 from gwm.engine.resources import torch_device
 from gwm.engine.run import Run, SharedOptions, uses_ray
+from gwm.engine.watch import Work
 from gwm.engine.workload import Workload
 from gwm.formats import layouts, ownership
 from gwm.formats.checkpoints import (
@@ -350,6 +353,13 @@ def train_segmenter(run: Run, training: TrainingPlan) -> TrainingLog:
                 run.logger.log_dataset(part.dataset.url, part.shards, context="training")
         log = TrainingLog(job.output.url, run.logger, running.progress)
         log.phases.begin("start")
+        on_gpu = bool(job.config.placement.train_worker.num_gpus)
+        running.watch.follow(
+            Work(
+                seconds=lambda: log.seconds(time.monotonic() - running.began),
+                bottleneck=lambda seconds, _: of_training(seconds, on_gpu=on_gpu),
+            )
+        )
         work = _work_for_ranks(training, log, is_main=running.is_main)
         training.segmenter.trained_on |= marks_of(work.training_flow())
         with log.nested:

@@ -1,6 +1,7 @@
 """Logs the events of training workers on the driver: progress, MLflow metrics, preview images and warnings."""
 
 import math
+import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
@@ -89,6 +90,14 @@ class Listener:
         self.put = hear
 
 
+class _PhaseReport(NamedTuple):
+    """A training's current phase, and the seconds that it had spent in each when it last said so."""
+
+    name: str
+    spent: Mapping[str, float]
+    at_s: float
+
+
 class TrainingLog:
     """Logs one training run across restarts of its workers, recording each step and each message only once."""
 
@@ -106,7 +115,7 @@ class TrainingLog:
         self._completed = Counter[Count]()
         self.phases = PhaseClock(self.take)
         """The driver's own phases."""
-        self._spent: dict[str, float] = {}
+        self._phase = _PhaseReport("start", {}, time.monotonic())
         self._history: list[dict[str, float]] = []
         self._has_warned = False
         self._has_stepped = False
@@ -138,8 +147,9 @@ class TrainingLog:
 
     def seconds(self, total_s: float) -> dict[str, float]:
         """Returns the seconds of each phase so far, which add up to those of the whole training."""
-        self.phases.report()
-        spent = {phase: each for phase, each in self._spent.items() if each >= BRIEF_S}
+        current, reported, at_s = self._phase
+        spent = {**reported, current: reported.get(current, 0.0) + time.monotonic() - at_s}
+        spent = {phase: each for phase, each in spent.items() if each >= BRIEF_S and phase != "start"}
         return {"start": max(0.0, total_s - sum(spent.values())), **spent}
 
     def check_finished(self) -> None:
@@ -154,7 +164,9 @@ class TrainingLog:
             self.progress.restart_rate()
 
     def _take_phase(self, phase: str, spent: Mapping[str, float]) -> None:
-        self._spent |= {name: self._spent.get(name, 0.0) + each for name, each in spent.items()}
+        earlier = self._phase.spent
+        more = {name: earlier.get(name, 0.0) + each for name, each in spent.items()}
+        self._phase = _PhaseReport(phase, {**earlier, **more}, time.monotonic())
         self.progress.advance(0, phase=phase)
 
     def _show_count(self, count: Count, done: int, total: int) -> None:
@@ -184,6 +196,7 @@ class TrainingLog:
                 self.logger.set_tags({"gwm.fallback": sentence})
                 self._reported_fallbacks.add(sentence)
         if begins and state.step:
+            self.progress.restart_rate()
             inform(f"gwm: training resumes from step {state.step}.")
 
     def _log_step(self, values: dict[str, float]) -> None:

@@ -10,6 +10,7 @@ from pathlib import Path
 from threading import Event
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -99,6 +100,19 @@ def test_a_job_in_one_process_measures_its_visible_gpu(monkeypatch: pytest.Monke
         wait_for_readings()
     assert use.summary() == {"gpus": {"node-1": {"utilisation": 0.6, "peak_memory_bytes": 3000}}}
     assert logged == {"gpu_utilisation/node-1": 0.6, "gpu_peak_memory_bytes/node-1": 3000}
+
+
+def test_the_logged_utilisation_is_that_of_the_last_minute(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "none")
+    monkeypatch.setattr(gpu_use, "time", clock := Mock())
+    clock.monotonic.return_value = 0
+    use, logged = gpu_use.GpuUse(), dict[str, float]()
+    with use.watching(lambda metrics, _at_s: logged.update(metrics), on_ray=False):
+        for now_s in range(0, 1000, 2):
+            clock.monotonic.return_value = now_s
+            use.add([gpu_use.Sample("node-0", float(now_s < 900), None)])
+    assert logged == {"gpu_utilisation/node-0": 0}
+    assert use.summary() == {"gpus": {"node-0": {"utilisation": 0.9}}}
 
 
 @pytest.mark.parametrize(

@@ -1,8 +1,10 @@
 """A command's run in MLflow, at best effort: the tour has its runs on a server that works."""
 
+import getpass
 import json
 import math
 import re
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -12,14 +14,17 @@ import pytest
 from mlflow import MlflowClient
 
 from gwm.cli.main import main
+from gwm.commands.train import train
 from gwm.common.fingerprint import digest
-from gwm.config import PrepareConfig, TrackingConfig
+from gwm.config import PrepareConfig, TrackingConfig, TrainConfig
 from gwm.engine.job import Job
 from gwm.extras.demo.scenes import render_scene
 from gwm.formats.dataset import Dataset
 from gwm.io import storage
 from gwm.media.pictures import encode_jpeg
+from gwm.tracking import origin
 from gwm.tracking.mlflow_logger import MlflowLogger
+from gwm_model.config import SegmenterConfig
 from tests.helpers.fault_proxy import Faults, fault_proxy
 
 
@@ -166,6 +171,58 @@ def test_a_run_shows_the_options_and_totals_of_the_latest_command(
     assert totals == [0, 0, 1, 0]
     assert (second.metrics["output/rows"], second.metrics["output/videos"]) == (4, 1)
     assert changed(prepare()) == {}
+    for name in ("seconds/decode_clip", "seconds/total", "rates/rows_per_s"):  # the reruns had no work
+        assert second.metrics[name] == first.metrics[name] > 0
+
+
+def test_runs_have_their_user_and_the_files_that_they_read(
+    mlflow_server: str, make_video: Any, tiny_model: str, tmp_path: Path, without_ray: None
+) -> None:
+    for name in ("a/1.mp4", "a/2.mp4", "b/3.mp4"):
+        make_video(name, num_frames=4)
+
+    def read(command: str, videos: str, output: str, *options: str) -> tuple[str, int]:
+        spec, output = str(tmp_path / "videos" / videos), str(tmp_path / output)
+        assert main([command, spec, output, f"tracking.uri={mlflow_server}", *options]) == 0
+        run = runs(mlflow_server, output)[0]
+        assert run.info.user_id == getpass.getuser()
+        (used,) = [each.dataset for each in run.inputs.dataset_inputs if each.tags[0].value == "input"]
+        assert json.loads(used.source) == {"uri": spec}
+        return used.digest, json.loads(used.profile)["num_files"]
+
+    dis = "estimate_flow.estimator=dis"
+    of_flow = read("prepare", "a", "flow", dis, "decode.clip_frames=2")
+    assert of_flow == read("segment", "a", "masks", f"model={tiny_model}", "report.num_samples=0")
+    of_others = read("prepare", "b", "other-flow", dis)
+    assert (of_flow[1], of_others[1]) == (2, 1)
+    assert of_flow[0] != of_others[0]
+    assert sum(read("prepare", "a", "parts", dis, f"part={part}/2")[1] for part in (1, 2)) == 2
+
+
+def test_a_submitted_job_has_the_user_who_submitted_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    metadata = {"user": "ada", "job_submission_id": "gwm-prepare-1"}
+    monkeypatch.setenv("RAY_JOB_CONFIG_JSON_ENV_VAR", json.dumps({"metadata": metadata}))
+    assert (origin.user_name(), origin.ray_job()) == ("ada", "gwm-prepare-1")
+
+
+def test_a_retraining_has_its_initial_model_as_an_input(
+    mlflow_server: str, train_config: TrainConfig, tiny_model: str, tmp_path: Path, without_ray: None
+) -> None:
+    def trained(output: str, initial_model: str) -> Any:
+        tracking = replace(train_config.tracking, uri=mlflow_server, registered_model=tmp_path.name)
+        changes = {"output": str(tmp_path / output), "initial_model": initial_model, "tracking": tracking}
+        train(replace(train_config, num_steps=1, segmenter=SegmenterConfig(), **changes))
+        return MlflowClient(mlflow_server).get_run(runs(mlflow_server, changes["output"])[0].info.run_id)
+
+    first = trained("first", tiny_model)
+    (folder,) = [
+        each.dataset for each in first.inputs.dataset_inputs if each.tags[0].value == "initial_model"
+    ]
+    assert json.loads(folder.source) == {"uri": tiny_model}
+    second = trained("second", name := f"models:/{tmp_path.name}/1")
+    assert [each.model_id for each in second.inputs.model_inputs] == [first.outputs.model_outputs[0].model_id]
+    assert second.data.params["initial_model"] == name
+    assert {"seconds/start", "seconds/report", "rates/steps_per_s"} <= second.data.metrics.keys()
 
 
 def test_a_run_of_segment_describes_the_whole_output_and_keeps_its_report(

@@ -126,7 +126,8 @@ def test_each_second_belongs_to_one_phase(tmp_path: Path, monkeypatch: pytest.Mo
             yield
 
     clocks = dict.fromkeys(("monotonic", "process_time", "thread_time"), lambda: now_s)
-    monkeypatch.setattr(phases, "time", Mock(**clocks))
+    for module in ("phases", "log"):
+        monkeypatch.setattr(f"gwm.training.{module}.time", Mock(**clocks))
     log = TrainingLog(str(tmp_path), Recorder(), Progress("training", unit="steps"))
     take(7)
     rank = phases.PhaseClock(log.take)

@@ -1,0 +1,46 @@
+"""Describes the videos or images that a job has read, from the manifest of its output, as a dataset for MLflow."""
+
+from collections.abc import Iterable, Iterator
+from itertools import chain
+from typing import Any
+
+import numpy as np
+
+from gwm.common.fingerprint import digest
+from gwm.formats.dataset import Dataset
+from gwm.formats.manifest import ANY_SIZE, KEY, ShardEntry
+from gwm.resume.missing import JobScope
+from gwm.resume.to_do import JobInputs
+from gwm.tracking.mlflow_run import DatasetUse
+
+
+def inputs_read(inputs: JobInputs, output: Dataset, shards: Iterable[ShardEntry]) -> DatasetUse:
+    """Counts a job's files that have results. Their names and sizes give the digest, whichever command read them."""
+    scope = JobScope(output, inputs.spec, prune=False)
+    entries: Iterable[ShardEntry] = chain(shards, output.skipped())
+    if not scope.is_whole_output and scope.has_folder:
+        entries = (entry for entry in entries if not scope.begins_outside(entry))
+    num_files = names = sizes = 0
+    for keys in _distinct_keys(entries):
+        hashes: Any = keys["name"]
+        own = keys[inputs.is_mine(hashes)]
+        num_files += len(own)
+        # Sums depend neither on the order of the files nor on their chunks.
+        names = (names + int(own["name"].sum())) % 2**64
+        sizes += int((own["size"] & ANY_SIZE).sum())
+    return DatasetUse(
+        url=inputs.spec,
+        digest=digest({"names": names, "sizes": sizes}),
+        profile={"num_files": num_files},
+        context="input",
+    )
+
+
+def _distinct_keys(entries: Iterable[ShardEntry]) -> Iterator[np.ndarray]:
+    """Yields the keys of each chunk of images, and that of each video or archive once."""
+    seen = set[bytes]()
+    for entry in entries:
+        if entry.keys not in seen:
+            yield np.frombuffer(entry.keys, KEY)
+        if entry.video_units:
+            seen.add(entry.keys)

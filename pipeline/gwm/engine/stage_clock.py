@@ -1,0 +1,63 @@
+"""Counts the seconds that this process spends in each stage while they pass, so that a unit that hangs shows too."""
+
+import time
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from threading import Lock
+from typing import TypeVar
+
+T = TypeVar("T")
+
+
+class StageClock:
+    """Sums the time of all threads by stage."""
+
+    def __init__(self) -> None:
+        self._seconds = defaultdict[str, float](float)
+        self._num_busy = defaultdict[str, int](int)
+        self._counted_s = time.monotonic()
+        self._lock = Lock()
+
+    @contextmanager
+    def busy(self, stage: str) -> Iterator[None]:
+        """Counts this thread's time within the context for a stage."""
+        self._add_threads(stage, 1)
+        try:
+            yield
+        finally:
+            self._add_threads(stage, -1)
+
+    def timed(self, stage: str, results: Iterable[T]) -> Iterator[tuple[T, float]]:
+        """Yields each of a stage's results with the seconds that it took, without those of the consumer."""
+        left = iter(results)
+        while True:
+            began_s = time.monotonic()
+            with self.busy(stage):
+                try:
+                    result = next(left)
+                except StopIteration:
+                    return
+            yield result, time.monotonic() - began_s
+
+    def take(self) -> dict[str, float]:
+        """Returns the seconds since the last call, for each stage that has ever run in this process."""
+        with self._lock:
+            self._count_until_now()
+            taken = {**self._seconds}
+            self._seconds.clear()
+        return taken
+
+    def _add_threads(self, stage: str, count: int) -> None:
+        with self._lock:
+            self._count_until_now()
+            self._num_busy[stage] += count
+
+    def _count_until_now(self) -> None:
+        now_s = time.monotonic()
+        for stage, num_threads in self._num_busy.items():
+            self._seconds[stage] += num_threads * (now_s - self._counted_s)
+        self._counted_s = now_s
+
+
+STAGE_CLOCK = StageClock()
