@@ -44,7 +44,7 @@ class DecodeClip(Stage[Clip, Clip]):
         self._roi = RegionsOfInterest.of(job.output)
         self._skips_motionless = job.config.skip_motionless and job.config.estimate_flow.files is None
         self._gaps = job.config.estimate_flow.gaps
-        self._store = job.config.store
+        self._config = job.config
         self._num_threads = max(1, int(job.config.placement.decode_clip.num_cpus))
 
     def work(self, unit: Clip) -> Iterator[Clip]:
@@ -92,7 +92,7 @@ class DecodeClip(Stage[Clip, Clip]):
         self, clip: SampledClip, frames: Frames, contexts: Iterable[list[int]]
     ) -> None:
         """Gives a clip JPEGs for estimating backgrounds: from all over the video, and of each context's two ends."""
-        size = fitted_size(clip.height_px, clip.width_px, self._store.height_px, self._store.width_px)
+        size = stored_size(clip, self._config)
 
         def encode(index: int) -> ContextFrame:
             image = resize_image(frames[index].transpose(1, 2, 0), *size)
@@ -100,6 +100,18 @@ class DecodeClip(Stage[Clip, Clip]):
 
         clip.background = [encode(index) for index in _indices_in(clip, clip.background_positions)]
         clip.nearby = [[encode(indices[0]), encode(indices[-1])] for indices in contexts]
+
+
+def stored_size(clip: Clip, config: PrepareConfig) -> tuple[int, int]:
+    """Returns the size at which a clip's frames and flow are stored.
+
+    A small video is enlarged to `short_side_px` only for the estimator: stored, that would add bytes and no detail.
+    """
+    store, decode = config.store, config.decode
+    is_given = any((store.height_px, store.width_px, decode.height_px, decode.width_px))
+    if not is_given and clip.height_px * clip.width_px > clip.source_height_px * clip.source_width_px:
+        return clip.source_height_px, clip.source_width_px
+    return fitted_size(clip.height_px, clip.width_px, store.height_px, store.width_px)
 
 
 def _indices_in(clip: SampledClip, positions: Iterable[int]) -> list[int]:

@@ -21,13 +21,14 @@ from gwm.config import EstimateFlowConfig, PrepareConfig
 from gwm.engine.device_faults import is_fault_of_device
 from gwm.engine.job import Job
 from gwm.engine.stage import Stage
+from gwm.flow.decode_clip import stored_size
 from gwm.flow.fit import likely_mistake
 from gwm.flow.flow_files import FlowFiles, FlowPx
 from gwm.flow.quantise import quantised
 from gwm.formats import ownership
 from gwm.formats.record import FLOW_WEIGHTS_KEY, OWN_NETWORK_KEY
 from gwm.io import storage
-from gwm.media.video import Frames, fitted_size
+from gwm.media.video import Frames
 from gwm.resume.units import Clip, ClipFlow, QuantisedFlow
 from gwm_model.devices.plan import ON_CPU
 from gwm_model.devices.transfer import upload
@@ -186,16 +187,14 @@ class EstimateFlow(Stage[Clip, Clip]):
         # At a video's end, a pair reaches into the next clip. `work` stores no flow there.
         with _errors_of_own_network():
             flow_by_gap = estimator(upload(joined, estimator.device), config.gaps, only=indices)
-        by_gap = quantised(flow_by_gap, self._stored_size(clips[0][0]), keeps_floats=config.is_own_network)
+        by_gap = quantised(
+            flow_by_gap, stored_size(clips[0][0], self._config), keeps_floats=config.is_own_network
+        )
         return [{gap: flow[part] for gap, flow in by_gap.items()} for part in parts]
-
-    def _stored_size(self, clip: Clip) -> tuple[int, int]:
-        store = self._config.store
-        return fitted_size(clip.height_px, clip.width_px, store.height_px, store.width_px)
 
     def _clip_flow(self, clip: Clip, frames: Frames, exists: Mapping[int, npt.NDArray[np.bool_]]) -> ClipFlow:
         """Returns a clip's flow as it is stored. It uses up the clip's `estimated`, or else reads or estimates flow."""
-        height_px, width_px = self._stored_size(clip)
+        height_px, width_px = stored_size(clip, self._config)
         if clip.estimated is not None:
             flow_by_gap = clip.estimated
             clip.estimated = None

@@ -11,7 +11,7 @@ import pyarrow.parquet as pq
 
 from gwm.common.errors import GwmError, UnitError
 from gwm.formats.flow_reader import flow_in, open_flow_dataset
-from gwm.formats.flow_record import flow_column, has_flow_column
+from gwm.formats.flow_record import flow_column, has_flow_column, resize_flow
 from gwm.formats.names import sequence_name
 from gwm.io import storage
 
@@ -58,7 +58,9 @@ def read_video_flow(url: str, video: str, positions: Sequence[int]) -> VideoFlow
         np.zeros((len(positions), *shape), np.float16), np.zeros((len(positions), len(gaps)), np.bool_)
     )
     for place, (flow, has_flow) in frames.items():
-        found.flow[place], found.has_flow[place] = flow, has_flow
+        # The clips of a video differ in size if two versions of gwm wrote them.
+        found.flow[place] = [resize_flow(of_gap, *shape[2:]) for of_gap in flow]
+        found.has_flow[place] = has_flow
     return found
 
 

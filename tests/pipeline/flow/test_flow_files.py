@@ -249,6 +249,4 @@ def test_an_output_of_an_earlier_version_stays_until_its_files_change(tmp_path, 
     assert num_done() == 0
     Path("files/walk/00000.flo").write_bytes(encode_flo(read_flow_file("files/walk/00000.flo") * 1.125))
     assert num_done() == 1
-    assert (
-        FrameReader(open_flow_dataset("flow")).read(0).flow[0, 0] == 1.125 * 15
-    ).all()  # at 15 times the size
+    assert (FrameReader(open_flow_dataset("flow")).read(0).flow[0, 0] == 1.125).all()
