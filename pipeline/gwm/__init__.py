@@ -1,4 +1,4 @@
-"""What programs use of gwm: the functions below, `AddMasks`, the names of `gwm_model`, and readers of flow.
+"""What programs use of gwm: the functions below, `AddMasks`, the names of `gwm_model`, and readers of flow and masks.
 
     import gwm
     gwm.prepare("videos", "flow")                           # as the commands of these names do
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from gwm.formats.flow_reader import FrameReader
     from gwm.library.commands import evaluate, events, prepare, segment, tracks, train
     from gwm.library.flow import open_flow_dataset, read_flow
+    from gwm.library.mask_reader import MaskReader
     from gwm.library.masks import read_masks
     from gwm_model import (
         FlowModule,
@@ -42,6 +43,7 @@ __all__ = [
     "Found",
     "FrameReader",
     "GwmError",
+    "MaskReader",
     "ObjectFinder",
     "evaluate",
     "events",
@@ -66,6 +68,7 @@ _MODULES = {
     "Found": "gwm.extras.serve.finder",
     "FrameReader": "gwm.formats.flow_reader",
     "GwmError": "gwm.common.errors",
+    "MaskReader": "gwm.library.mask_reader",
     "load": "gwm.extras.serve.finder",
     "open_flow_dataset": "gwm.library.flow",
     "read_flow": "gwm.library.flow",

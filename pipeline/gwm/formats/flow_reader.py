@@ -26,6 +26,7 @@ from gwm.formats.flow_record import (
     decode_flow,
     flow_column,
     has_flow_column,
+    resize_flow,
     stored_integers,
 )
 from gwm.formats.manifest import ShardEntry, content_digest
@@ -35,7 +36,7 @@ from gwm.formats.shard_index import ShardIndex, as_names
 from gwm.inputs.pattern_roots import folders_and_patterns
 from gwm.inputs.patterns import matcher
 from gwm.io import config_paths, storage
-from gwm_model.images import decode_image
+from gwm_model.images import decode_image, resize_image
 
 SHUFFLE_SHARDS = 256
 """The number of shards whose frames are shuffled together: enough for randomness, few enough to cache footers."""
@@ -52,6 +53,19 @@ MIN_RESIDUAL_STEPS = 300
 """The lower minimum step count for the default head, which starts from the built-in model."""
 STEP_FRAMES = 8
 """The batch size for which these numbers of steps were chosen."""
+
+
+Size = tuple[int, int]
+"""A height and a width in pixels."""
+
+
+def check_size(size: Size | None) -> None:
+    """Raises GwmError unless a reader's `size` is None, or a height and a width."""
+    is_pair = isinstance(size, Sequence) and len(size) == 2
+    if size is not None and not (
+        is_pair and all(isinstance(side, int | np.integer) and side > 0 for side in size)
+    ):
+        raise GwmError(f"size must be a height and a width in pixels, such as (240, 424), not {size}.")
 
 
 def steps_for(num_frames: int, *, is_residual: bool = False, batch_size: int = STEP_FRAMES) -> int:
@@ -72,11 +86,14 @@ class Frame(NamedTuple):
     """One decoded training frame: its RGB image, and its optical flow for each frame gap."""
 
     image: npt.NDArray[np.uint8]
-    """RGB [H, W, 3] at the stored size."""
+    """RGB [H, W, 3], at the stored size unless its reader has another."""
     flow: npt.NDArray[np.float32]
     """Flow [G, 2, H, W] in pixels, in the order of the dataset's frame gaps; zeros where there is none."""
     has_flow: npt.NDArray[np.bool_]
     """Whether flow exists for each frame gap, [G]."""
+    video: str = ""
+    frame_index: int = 0
+    """The frame's number in its video."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -327,12 +344,20 @@ def _check_flow(output: str, flow: FlowDataset, recorded: bytes) -> None:
 
 
 class FrameReader:
-    """Reads single frames by ID, each with one byte-range request. Thread-safe."""
+    """Reads single frames by ID, each with one byte-range request. It is thread-safe, and a dataset for PyTorch."""
 
-    def __init__(self, flow: FlowDataset):
-        self.flow = flow
+    def __init__(self, flow: FlowDataset, *, size: Size | None = None):
+        """With a `size`, all images and flow are resized to that height and width."""
+        check_size(size)
+        self.flow, self.size = flow, size
+        self._num_frames = flow.num_frames
         self.first_ids = flow.first_ids()
-        self.columns = ["image", *map(flow_column, flow.gaps), *map(has_flow_column, flow.gaps)]
+        self.columns = [
+            "frame_index",
+            "image",
+            *map(flow_column, flow.gaps),
+            *map(has_flow_column, flow.gaps),
+        ]
         self.footer = lru_cache(maxsize=KNOWN_SHARDS)(_footer)
 
     def __getstate__(self) -> dict[str, object]:
@@ -342,6 +367,12 @@ class FrameReader:
     def __setstate__(self, state: dict[str, object]) -> None:
         vars(self).update(state, footer=lru_cache(maxsize=KNOWN_SHARDS)(_footer))
 
+    def __len__(self) -> int:
+        return self._num_frames
+
+    def __getitem__(self, frame_id: int) -> Frame:
+        return self.read(range(len(self))[frame_id])
+
     def shard_of(self, frame_id: int) -> int:
         """The number of the shard that holds a frame."""
         return int(np.searchsorted(self.first_ids, frame_id, side="right")) - 1
@@ -349,7 +380,12 @@ class FrameReader:
     def read(self, frame_id: int) -> Frame:
         """Reads and decodes the RGB image and the optical flow of the frame with this ID."""
         row = self._row(frame_id, self.columns)
-        return Frame(decode_image(row["image"][0].as_py()), *flow_in(row, self.flow.gaps))
+        image, (flow, has_flow) = decode_image(row["image"][0].as_py()), flow_in(row, self.flow.gaps)
+        if self.size is not None:
+            image = resize_image(image, *self.size)
+            flow = np.stack([resize_flow(of_gap, *self.size) for of_gap in flow])
+        video = self.flow.shards[self.shard_of(frame_id)].source
+        return Frame(image, flow, has_flow, video, row["frame_index"][0].as_py())
 
     def read_image(self, frame_id: int) -> tuple[npt.NDArray[np.uint8], int]:
         """Returns only a frame's image, and its index in its video."""

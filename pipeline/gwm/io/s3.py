@@ -4,6 +4,7 @@ After each response, botocore's event `needs-retry` asks when to send the reques
 that, so if it breaks off, `storage.py` reads it again.
 """
 
+import os
 import time
 from contextlib import suppress
 from contextvars import ContextVar
@@ -109,6 +110,21 @@ class PatientS3(s3fs.S3FileSystem):  # type: ignore[misc]
             token = page["NextContinuationToken"]
             page = await self._call_s3("list_objects_v2", **arguments, ContinuationToken=token)
         return next((str(entry["Key"]) for entry in page.get("Contents", ())), None)
+
+
+_of_parents: list[PatientS3] = []
+"""In a forked process, such as a DataLoader's worker, the clients that it has inherited. fsspec drops them there, and
+collecting one would close connections on the parent's event loop, with tracebacks. So they stay, unused."""
+
+
+def _keep_clients() -> None:
+    _of_parents.extend(
+        each for each in [*PatientS3._cache.values()] if not any(each is kept for kept in _of_parents)
+    )
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(before=_keep_clients)
 
 
 def _parse_keys(response_dict: dict[str, Any], customized_response_dict: dict[str, Any], **_: Any) -> None:

@@ -10,18 +10,15 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from gwm.cli.unfinished import wait_for_output
-from gwm.common.errors import GwmError
 from gwm.formats import flow_reader
 from gwm.formats.dataset import Dataset
+from gwm.formats.flow_reader import Size, check_size
 from gwm.formats.flow_record import decode_flow, flow_column, flow_schema, resize_flow, stored_integers
 from gwm.library.shards import BLOCK_BYTES, chosen_columns, lazy_dataset, tensor_column
 from gwm_model.images import decode_image, resize_image
 
 if TYPE_CHECKING:
     import ray.data
-
-Size = tuple[int, int]
-"""A height and a width in pixels."""
 
 
 def open_flow_dataset(
@@ -56,8 +53,7 @@ def read_flow(
     Raises:
         GwmError: if the flow is missing or unfinished, or has no such column.
     """
-    if size is not None and (len(size) != 2 or min(size) < 1):
-        raise GwmError(f"size must be a height and a width in pixels, such as (240, 424), not {size}.")
+    check_size(size)
     found = open_flow_dataset(flow, compact=True, allow_unfinished=allow_unfinished)
     names = chosen_columns(str(flow), columns, flow_schema(found.gaps, 0, 0, {}).names)
     reader = _FlowShards(output=found.dataset, gaps=found.gaps, columns=names, size=size)

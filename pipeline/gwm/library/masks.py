@@ -13,6 +13,7 @@ import pyarrow as pa
 from gwm.cli.unfinished import wait_for_output
 from gwm.common.errors import GwmError
 from gwm.formats.dataset import Dataset, own_column
+from gwm.formats.flow_reader import Size, check_size
 from gwm.formats.input_index import Manifest
 from gwm.formats.masks import MaskRow, mask_rows, readable_mask
 from gwm.formats.migrate import with_untracked_objects
@@ -22,7 +23,8 @@ from gwm.formats.rle import decode_in_box, decode_mask
 from gwm.formats.shard_index import ShardIndex
 from gwm.io.listing import in_order
 from gwm.library.shards import BLOCK_BYTES, chosen_columns, lazy_dataset, tensor_column
-from gwm.library.source_images import SourceImages
+from gwm.library.source_images import NO_IMAGE, SourceImages
+from gwm_model.images import Image, resize_image
 
 if TYPE_CHECKING:
     import ray.data
@@ -41,13 +43,14 @@ def read_masks(
     columns: Sequence[str] | None = None,
     arrays: bool = False,
     images: bool | str | Path = False,
+    size: Size | None = None,
     decode: Mapping[str, Any] | None = None,
     allow_unfinished: bool = False,
 ) -> "ray.data.Dataset":
     """Returns a lazy dataset with a row for each image or frame of an output of `gwm segment`.
 
     In a row without a mask, the arrays are empty, and `error` says why. So is the image of an input that has changed
-    since, or that cannot be read.
+    since, or that cannot be read. With a `size`, such arrays are zeros.
 
     Args:
         masks: the output's folder or URL.
@@ -56,6 +59,7 @@ def read_masks(
             is n on the n-th object of the row's lists, counted from 1, and 0 elsewhere.
         images: whether to add the image or frame as `image`, RGB uint8 [H, W, 3]; or the inputs' path, if they have
             moved. As an export does, this first lists the inputs, to find those that have changed.
+        size: the height and width to which these arrays are resized. The shards' columns stay as they are.
         decode: options for reading those images, such as `{"trust_lists": True}`.
         allow_unfinished: whether to read what exists of an output whose job was interrupted or lacks a part.
 
@@ -63,13 +67,30 @@ def read_masks(
         GwmError: if the masks are missing or unfinished, or if there is no such column, or none of the images.
     """
     wait_for_output(str(masks), allow_unfinished=allow_unfinished)
-    output = Dataset.read(str(masks), kind="masks")
+    shards, reader, row_bytes = open_masks(
+        str(masks), columns, arrays=arrays, images=images, size=size, decode=decode
+    )
+    return lazy_dataset("Masks", shards, reader.read, row_bytes)
+
+
+def open_masks(
+    masks: str,
+    columns: Sequence[str] | None,
+    *,
+    arrays: bool,
+    images: bool | str | Path,
+    size: Size | None,
+    decode: Mapping[str, Any] | None,
+) -> tuple[ShardIndex, "MaskShards", int]:
+    """Returns an output's shards, their reader, and about how many bytes a row takes. See `read_masks`."""
+    check_size(size)
+    output = Dataset.read(masks, kind="masks")
     shards, repeated = _each_image_once(output)
     if not len(shards):
         raise GwmError(f"{masks} has no masks yet: rerun its gwm segment command.")
     units = [shard.unit for shard in shards[:: math.ceil(len(shards) / READ_AHEAD)]]
     sample = pa.concat_tables(in_order(output.read_shard, units), promote_options="default")
-    chosen = sample.select(chosen_columns(str(masks), columns, sample.column_names))
+    chosen = sample.select(chosen_columns(masks, columns, sample.column_names))
     added = []
     if arrays:
         added += ["mask", "object_map"] if OBJECT_COLUMNS[0] in sample.column_names else ["mask"]
@@ -78,9 +99,11 @@ def read_masks(
         added.append("image")
         sources = SourceImages.of(output, None if images is True else str(images), decode or {})
     schema = chosen.schema.remove_metadata()
-    reader = _MaskShards(output=output, schema=schema, added=added, sources=sources, repeated=repeated)
+    reader = MaskShards(
+        output=output, schema=schema, added=added, sources=sources, repeated=repeated, size=size
+    )
     row_bytes = chosen.nbytes // len(chosen) + max(map(reader.decoded_bytes, mask_rows(sample)))
-    return lazy_dataset("Masks", shards, reader.read, row_bytes)
+    return shards, reader, row_bytes
 
 
 def _each_image_once(output: Dataset) -> tuple[ShardIndex, dict[str, set[str]]]:
@@ -93,7 +116,7 @@ def _each_image_once(output: Dataset) -> tuple[ShardIndex, dict[str, set[str]]]:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _MaskShards:
+class MaskShards:
     """Reads some columns of an output's mask shards, and adds decoded ones."""
 
     output: Dataset
@@ -104,20 +127,22 @@ class _MaskShards:
     sources: SourceImages | None
     repeated: Mapping[str, set[str]]
     """The images that are left out of a shard, by its unit ID."""
+    size: Size | None
 
     def read(self, units: Sequence[str]) -> Iterator[pa.Table]:
-        for unit, table in zip(units, in_order(self._stored, units, READ_AHEAD), strict=True):
+        """Yields the rows of the shards with these unit IDs."""
+        for unit, table in zip(units, in_order(self.stored, units, READ_AHEAD), strict=True):
             if self.added:
                 yield from self._decoded(unit, table)
             else:
-                yield self._chosen(table)
+                yield self.chosen(table)
 
     def decoded_bytes(self, row: MaskRow) -> int:
         """Returns how much memory the arrays of a row take."""
-        num_pixels = (row.height_px or 0) * (row.width_px or 0)
+        num_pixels = math.prod(self.size or (row.height_px or 0, row.width_px or 0))
         return num_pixels * sum(BYTES_OF_A_PIXEL[name] for name in self.added)
 
-    def _stored(self, unit: str) -> pa.Table:
+    def stored(self, unit: str) -> pa.Table:
         """Reads the chosen columns of a shard, and those from which the added ones are made."""
         needed = ["frame_index", *SIZE_COLUMNS] if self.added else ["frame_index", "source"]
         needed += OBJECT_COLUMNS if "object_map" in self.added else ()
@@ -129,7 +154,7 @@ class _MaskShards:
             return table.filter([name not in repeated for name in table["source"].to_pylist()])
         return table
 
-    def _chosen(self, table: pa.Table) -> pa.Table:
+    def chosen(self, table: pa.Table) -> pa.Table:
         """Returns the chosen columns of a shard's table, with nulls for those that it lacks."""
         columns = [
             table[field.name] if field.name in table.column_names else pa.nulls(len(table), field.type)
@@ -143,20 +168,36 @@ class _MaskShards:
         at_once = max(1, BLOCK_BYTES // max(1, *map(self.decoded_bytes, rows)))
         images = self.sources.read(unit, rows) if self.sources else iter(())
         for start in range(0, len(rows), at_once):
-            some = rows[start : start + at_once]
-            part = self._chosen(table.slice(start, at_once))
-            if "mask" in self.added:
-                part = self._with_arrays(part, "mask", [_mask_of(row) for row in some])
-            if "object_map" in self.added:
-                part = self._with_arrays(part, "object_map", [_object_map_of(row) for row in some])
-            if "image" in self.added:
-                found = [next(images) for _ in some]
-                part = self._with_arrays(part, "image", [each.image for each in found])
-                part = _with_errors(part, [each.error for each in found])
-            yield part
+            arrays, errors = [], []
+            for row in rows[start : start + at_once]:
+                image, error = next(images, (NO_IMAGE, row.error))
+                arrays.append(self.arrays_of(row, image))
+                errors.append(error)
+            part = self.chosen(table.slice(start, at_once))
+            for name in arrays[0]:
+                column = [each[name] for each in arrays]
+                part = part.append_column(name, tensor_column(np.stack(column) if self.size else column))
+            yield _with_errors(part, errors) if self.sources else part
 
-    def _with_arrays(self, table: pa.Table, name: str, arrays: Sequence[npt.NDArray[Any]]) -> pa.Table:
-        return table.append_column(own_column(self.output, name), tensor_column(arrays))
+    def arrays_of(self, row: MaskRow, image: Image) -> dict[str, npt.NDArray[Any]]:
+        """Returns the added arrays of a row, by the names of their columns."""
+        decoders = {"mask": _mask_of, "object_map": _object_map_of}
+        arrays = {name: decoders[name](row) if name in decoders else image for name in self.added}
+        return {own_column(self.output, name): _resized(array, self.size) for name, array in arrays.items()}
+
+
+def _resized(array: npt.NDArray[Any], size: Size | None) -> npt.NDArray[Any]:
+    """Resizes an image, or a map of labels by the nearest pixel. An empty array becomes zeros."""
+    if size is None:
+        return array
+    if not array.size:
+        return np.zeros((*size, *array.shape[2:]), array.dtype)
+    if array.ndim == 3:
+        return resize_image(array, *size)
+    rows, columns = (
+        (2 * np.arange(new) + 1) * old // (2 * new) for old, new in zip(array.shape, size, strict=True)
+    )
+    return array[np.ix_(rows, columns)]
 
 
 def _with_errors(table: pa.Table, errors: Sequence[str | None]) -> pa.Table:

@@ -72,13 +72,16 @@ class SourceImages:
     def read(self, unit: str, rows: Sequence[MaskRow]) -> Iterator[SourceImage]:
         """Yields the image of each row of a shard."""
         for own_rows in by_source(rows):
-            change = self.changes.of(unit, own_rows[0].source)
-            if change in WITHOUT_IMAGE:
-                yield from _without_images(own_rows, f"the input was {CAUSES[change]}")
-            elif unit in self.misnumbered_units:
-                yield from _without_images(own_rows, "an earlier version numbered the frames differently")
-            else:
-                yield from self._of_one_input(own_rows)
+            reason = self.why_no_image(unit, own_rows[0].source)
+            yield from _without_images(own_rows, reason) if reason else self._of_one_input(own_rows)
+
+    def why_no_image(self, unit: str, source: str) -> str | None:
+        """Returns why an input's rows in a shard have no image, as far as that is known without reading it."""
+        if (change := self.changes.of(unit, source)) in WITHOUT_IMAGE:
+            return f"the input was {CAUSES[change]}"
+        return (
+            "an earlier version numbered the frames differently" if unit in self.misnumbered_units else None
+        )
 
     def _of_one_input(self, rows: Sequence[MaskRow]) -> Iterator[SourceImage]:
         """Yields the images for the rows of one image or video. After an unreadable frame, the rest have none."""

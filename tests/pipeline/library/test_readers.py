@@ -164,6 +164,13 @@ def test_masks_come_with_their_own_images_and_frames(made: Path) -> None:
     assert all(row["image"].shape[:2] == row["mask"].shape for row in rows)
 
 
+def test_masks_and_images_of_one_size_come_as_tensors(made: Path) -> None:
+    rows = gwm.read_masks(made / "masks", columns=["quality"], arrays=True, images=True, size=(24, 32))
+    (batch,) = rows.iter_torch_batches(batch_size=16)
+    assert (batch["mask"].shape, batch["image"].shape) == ((13, 24, 32), (13, 24, 32, 3))
+    assert batch["image"].flatten(1).any(1).sum() == 12  # the broken one is black
+
+
 def test_a_changed_input_is_never_paired_with_its_old_mask(
     made: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
