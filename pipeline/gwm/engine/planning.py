@@ -12,7 +12,8 @@ from gwm.config import DecodeLimits, FrameSelection
 from gwm.engine.stage import failed
 from gwm.formats.manifest import ShardEntry, input_key, input_versions
 from gwm.inputs.checksums import UNKNOWN, checksum
-from gwm.inputs.files import Contents, is_there, read_contents
+from gwm.inputs.contents import Contents, read_contents
+from gwm.inputs.files import is_there
 from gwm.inputs.kinds import MISSING, Source
 from gwm.inputs.layouts import FRAMES_SUFFIX
 from gwm.inputs.sandbox import sandboxed
@@ -32,9 +33,9 @@ GOLDEN_RATIO = (5**0.5 - 1) / 2
 STATUSES: tuple[Status, ...] = ("skipped", "quarantined")
 
 
-def whole_unit(name: str, source: Source) -> Unit:
+def whole_unit(name: str, source: Source, known_checksum: int = UNKNOWN) -> Unit:
     """Returns the unit that stands for a whole video or archive, with the key and the version of its file."""
-    found = checksum(source)
+    found = known_checksum or checksum(source)
     if (
         found == UNKNOWN and source.version and not is_there(source.url)
     ):  # a rerun must notice that it is back
@@ -108,12 +109,16 @@ def opened(
     limits: DecodeLimits,
     keep_columns: Sequence[str] = (),
     frames: bool | None = False,
+    *,
+    fetches: bool = False,
 ) -> tuple[Contents, list[Plan[Any]]]:
     """Lists an archive's members in a sandbox. Returns them, and a failure to report if it cannot be fully read."""
     slow_s = (archive.size_bytes or 0) / SLOWEST_BYTES_PER_S  # a tar is read as a whole
     contents, patient = Contents([], "", 1), replace(limits, timeout_s=limits.timeout_s + slow_s)
     try:
-        contents = sandboxed(patient, read_contents, archive, keep_columns, None, limits, frames)
+        contents = sandboxed(
+            patient, read_contents, archive, keep_columns, None, limits, frames, fetches=fetches
+        )
         whole.notes = contents.notes
         if contents.damage:
             raise UnitError(contents.damage)  # noqa: TRY301

@@ -91,7 +91,7 @@ class Manifest:
         self._keeps_in_doubt: Callable[[Source], bool] | None = None
         self._described: dict[int, list[Source]] = {}
         self.archives_to_reread: set[str] = set()
-        """The archives whose members may have other `keep_columns` by now, as `verify` has found."""
+        """The archives whose members may be others, or have other `keep_columns` by now, as `verify` has found."""
 
     def __len__(self) -> int:
         """Returns the number of (input, unit) pairs."""
@@ -116,6 +116,10 @@ class Manifest:
     def knows(self, name: str) -> bool:
         """Whether an earlier run processed an input file of this name."""
         return len(self._places(name)) > 0
+
+    def knows_whole(self, archive: str) -> bool:
+        """Whether an earlier run has read all of the archive of this name, and not only members that a list named."""
+        return any(self._records[place]["size"] != ANY_SIZE for place in self._places(archive)[:1])
 
     def checksum_of(self, name: str) -> int:
         """Returns an input's recorded checksum, or UNKNOWN if there is none, as in outputs of earlier versions."""
@@ -185,7 +189,9 @@ class Manifest:
                 continue
             was_missing = stamped == stamp(MISSING) ^ source.row_hash
             may_be_readable = self._keeps_in_doubt is not None and source.version not in ("", MISSING)
-            if expected == UNKNOWN and is_web(source.url):  # only its size can tell
+            if source.kind == "archive" and not source.members and size == ANY_SIZE and expected != UNKNOWN:
+                has_changed = self._keeps_in_doubt is not None  # only some of its members were read
+            elif expected == UNKNOWN and is_web(source.url):  # only its size can tell
                 has_changed = not _fits(size, size_in(source.version))
             else:  # it could not be read then
                 has_changed = expected == UNKNOWN and (was_missing or may_be_readable)
@@ -252,12 +258,19 @@ class Manifest:
             record = self._records[place]
             if found not in (UNKNOWN, record["checksum"]):
                 self._is_changed[place] = True
-            elif source.kind == "archive" and self._is_described(source):
+            elif source.members or (source.kind == "archive" and self._is_described(source)):
                 self.archives_to_reread.add(source.name)  # the worker that does so records the stamp
             else:
                 record["stamp"], self._is_restamped[record["holder"]] = stamp_of(source), True
                 if self._is_described(source):
                     self._described.setdefault(int(record["holder"]), []).append(source)
+
+    def accept(self, archive: Source) -> None:
+        """Gives one of the `archives_to_reread` its new stamp, because it has proved to need no work."""
+        self.archives_to_reread.discard(archive.name)
+        for place in self._places(archive.name):
+            record = self._records[place]
+            record["stamp"], self._is_restamped[record["holder"]] = stamp_of(archive), True
 
     def take_described(self) -> list[tuple[ShardEntry, list[Source]]]:
         """Returns the shards whose inputs' rows may have been corrected, as found since the last call, with these.

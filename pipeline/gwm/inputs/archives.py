@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from io import BytesIO
 from typing import IO, BinaryIO, NamedTuple, cast
 
 from gwm.common.console import printable
@@ -275,6 +276,14 @@ class TarReader:
         self._file = cast("BinaryIO", gzip.GzipFile(fileobj=file, mode="rb")) if self._is_gzipped else file
         self._files: dict[str, list[tarfile.TarInfo]] = {}
         """The members seen so far, by name. A hard link refers to the last earlier member with its target's name."""
+        self._wanted: Collection[str] = ()
+        self._room_bytes = 0
+        self._kept: dict[int, bytes] = {}
+        """The images that `index` has kept, by position."""
+
+    def keep_in_passing(self, names: Collection[str], most_bytes: int) -> None:
+        """Makes `index` keep the images with these names, as far as they fit, so that `open` need not go back."""
+        self._wanted, self._room_bytes = names, most_bytes
 
     def index(self, keep: Sequence[str], at_most: int | None, tar_field: str | None) -> Index:
         """Lists one image or video per WebDataset sample. After a damaged header, it goes on at the next intact one."""
@@ -285,6 +294,8 @@ class TarReader:
                     continue
                 file = self._linked(member)
                 entry = samples.add(member.offset, member.name, file.size, partial(_open_in_tar, tar, file))
+                if entry and entry.kind == "image" and entry.name in self._wanted and member.isreg():
+                    self._keep(tar, member)
                 if at_most is not None and entry and _is_wanted(split_field(entry.name)[1], tar_field):
                     begun.add(split_field(entry.name)[0])
                     # A metadata file may be the last member.
@@ -305,6 +316,11 @@ class TarReader:
         found.entries = entries[:at_most]
         found.seek_cost = len(found.entries) if self._is_gzipped else 1
         return found
+
+    def _keep(self, tar: tarfile.TarFile, member: tarfile.TarInfo) -> None:
+        if member.size <= self._room_bytes:
+            self._room_bytes -= member.size
+            self._kept[member.offset] = _open_in_tar(tar, member).read()
 
     def _members(self, found: Index) -> Iterator[tuple[tarfile.TarFile, tarfile.TarInfo]]:
         """Yields the members, and records in `found` any damaged headers between or after them."""
@@ -337,6 +353,8 @@ class TarReader:
 
     def open(self, position: int, name: str) -> tuple[IO[bytes], int]:
         """Opens the member at an offset, and returns it with its size. Raises UnitError if it has another name."""
+        if (content := self._kept.get(position)) is not None:
+            return BytesIO(content), len(content)
         self._file.seek(position)
         tar = tarfile.TarFile(fileobj=self._file)
         member = tar.next()

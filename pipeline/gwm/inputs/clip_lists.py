@@ -71,6 +71,9 @@ THOUSANDS = re.compile(r"[1-9]\d{0,2},\d{3}")
 """Matches seconds such as 1,200, whose comma may be a decimal one, or may separate thousands."""
 GROUPED = re.compile(r"[1-9]\d{0,2}(?P<mark>[,.\s])\d{3}(?:(?!(?P=mark))[.,]\d+|(?<=\s\d{3}))")
 """Matches numbers whose mark surely separates thousands, as spreadsheets show them: 1,200.5, 1.200,5 and 1 200."""
+CLIP_NAME = re.compile(
+    r"/(?P<frames>frames-)?(?P<start>\d{1,15}(?:\.\d{1,3})?)-(?P<end>\d{1,15}(?:\.\d{1,3})?|inf)(?:~row\d+)?\.\w+$"
+)
 FORMS: Mapping[Unit, str] = {
     "seconds": "seconds without a mark between thousands, or HH:MM:SS.mmm",
     "milliseconds": "milliseconds without a mark between thousands",
@@ -119,6 +122,14 @@ def times_in(name: str) -> str:
     """Returns the times in the name that `clips_of` gives a clip, such as `1.5-4`; empty for any other name."""
     found = re.search(r"\.\w+/((?:frames-)?[\d.]+-(?:[\d.]+|inf))\.\w+$", without_row(name))
     return found[1] if found else ""
+
+
+def span_in(name: str) -> Span | None:
+    """Returns the clip that `clips_of` has given this name, such as `walk.mp4/1.5-4.mp4`; None for any other name."""
+    if (found := CLIP_NAME.search(name)) is None or suffix_of(name) not in {*VIDEO_SUFFIXES, FRAMES_SUFFIX}:
+        return None
+    start, end = float(found["start"]), float(found["end"])
+    return FrameSpan(start, end) if found["frames"] else (start, end)
 
 
 def _spans(row: Mapping[str, object], chosen: str | None) -> Sequence[Span]:

@@ -1,7 +1,7 @@
 """Finds the column of a table that names its images or videos."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from gwm.common.console import printable, say_once
 from gwm.common.errors import UnitError
@@ -35,6 +35,8 @@ def chosen_column(names: Sequence[str], rows: Sample, wanted: str | None) -> int
             )
         return names.index(heading)
     column = likeliest_column(names, rows)
+    if is_table_of_masks(names):
+        return column
     labels = names or [str(number + 1) for number in range(max(map(len, rows), default=0))]
     others = [
         label for place, label in enumerate(labels) if place != column and _has_pictures(label, rows, place)
@@ -52,9 +54,19 @@ def chosen_column(names: Sequence[str], rows: Sample, wanted: str | None) -> int
     return column
 
 
+def is_table_of_masks(names: Collection[str]) -> bool:
+    """Whether a table has rows of gwm's masks, whose `source` names their input whatever else they have kept."""
+    return all(name in names for name in ("source", "mask_rle"))
+
+
+def naming_columns(names: Sequence[str]) -> list[str]:
+    """Returns the headings that are known to hold file paths, in order of preference."""
+    return ["source"] if is_table_of_masks(names) else headings_for(LIST_COLUMNS, names)
+
+
 def likeliest_column(names: Sequence[str], rows: Sample) -> int:
-    """Returns the index of one of LIST_COLUMNS, else of the first column with many file names, else 0."""
-    if named := headings_for(LIST_COLUMNS, names):
+    """Returns the index of one of the `naming_columns`, else of the first column with many file names, else 0."""
+    if named := naming_columns(names):
         return names.index(named[0])
     counts = [0] * (len(names) or max(map(len, rows), default=0))
     for row in rows:

@@ -1,7 +1,10 @@
 """The `Source` type for inputs, and the detection of an input's kind from its name or first bytes."""
 
+import json
 import posixpath
 import re
+import zlib
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
@@ -53,6 +56,7 @@ TIFF_SUFFIXES = frozenset((".tif", ".tiff"))
 OFTEN_ANIMATED, RARELY_ANIMATED = frozenset((".gif", ".apng")), frozenset((".png", ".webp", ".avif"))
 ANIMATION_SUFFIXES = OFTEN_ANIMATED | RARELY_ANIMATED
 """The suffixes of still images that are videos if they have several frames (`animations.py`)."""
+MAY_BE_VIDEOS = TIFF_SUFFIXES | ANIMATION_SUFFIXES
 DOUBTFUL_SUFFIXES = TIFF_SUFFIXES | OFTEN_ANIMATED | {".264", ".265"}
 """Suffixes for which the content decides the kind. `.264` may just be the end of an image's name without a suffix."""
 PARQUET = ".parquet"
@@ -101,6 +105,44 @@ Span = tuple[float, float] | FrameSpan
 """A clip's start and end in seconds, or its frames."""
 
 
+class ListedMember(NamedTuple):
+    """A member of an archive, as a row of a list names and describes it."""
+
+    path: str
+    kind: Kind
+    """The kind that its suffix suggests."""
+    key: str | None = None
+    columns: Columns = ()
+    fault: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class ListedMembers:
+    """The members of one archive that a list names. They are compressed, as a job holds those of all its archives."""
+
+    packed: bytes = field(default=b"", repr=False)
+    count: int = 0
+
+    @staticmethod
+    def of(members: Iterable[ListedMember]) -> "ListedMembers":
+        """Packs members with distinct paths, so that the order of their rows does not matter."""
+        ordered = sorted(members, key=lambda member: member.path)
+        return ListedMembers(zlib.compress(json.dumps(ordered).encode()), len(ordered))
+
+    def __len__(self) -> int:
+        return self.count
+
+    def __iter__(self) -> Iterator[ListedMember]:
+        for path, kind, key, columns, fault in json.loads(zlib.decompress(self.packed)) if self else ():
+            yield ListedMember(path, kind, key, tuple(map(tuple, columns)), fault)
+
+    def are_images_without(self, suffixes: Collection[str]) -> bool:
+        """Whether there are any, and their names show that all are images without one of these suffixes."""
+        return bool(self) and all(
+            each.kind == "image" and suffix_of(each.path) not in suffixes for each in self
+        )
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Source:
     """One video file, one folder of numbered frames, one image, or an archive of images and videos."""
@@ -124,6 +166,8 @@ class Source:
     """Why the input fails although its file may be intact: its clip or its `keep_columns` cannot be read."""
     metadata: tuple[str, ...] = ()
     """For an archive, the URLs of the metadata files in and above its folder, nearest first."""
+    members: ListedMembers = ListedMembers()
+    """For an archive, the members that a list names. Without any, all are read."""
 
 
 class Member(NamedTuple):

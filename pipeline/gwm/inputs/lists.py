@@ -5,10 +5,10 @@ import posixpath
 import re
 import unicodedata
 from collections import Counter
-from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import lru_cache
-from itertools import count, islice
+from functools import lru_cache, partial
+from itertools import islice
 from pathlib import Path
 
 import numpy as np
@@ -17,27 +17,32 @@ import numpy.typing as npt
 from gwm.common.console import REFUSED, say_once, split_mark
 from gwm.config import DecodeLimits
 from gwm.inputs.animations import AnimationSearch
-from gwm.inputs.clip_lists import clips_of
+from gwm.inputs.clip_lists import clips_of, span_in
 from gwm.inputs.columns import KEY, hash_of, kept, plain
 from gwm.inputs.file_kinds import READ_AT_ONCE, is_doubtful, is_nameless, with_kinds
+from gwm.inputs.files import is_there
 from gwm.inputs.headings import cells_named
 from gwm.inputs.kinds import (
     ANIMATION_SUFFIXES,
     ARCHIVE_SUFFIXES,
     KINDS,
+    MAY_BE_VIDEOS,
     MISSING,
     RARELY_ANIMATED,
     TIFF_SUFFIXES,
     Kind,
+    ListedMember,
     Source,
+    Span,
     is_web,
     kind_by_content,
     member_at,
     suffix_of,
 )
 from gwm.inputs.layouts import FRAMES_SUFFIX
+from gwm.inputs.listed_archives import ListedArchives, archives_among
 from gwm.inputs.reach import Reach, located
-from gwm.inputs.repeats import as_row
+from gwm.inputs.repeats import ROW_MARK, as_row, without_row
 from gwm.inputs.tables import ListedRow
 from gwm.inputs.web import fetch_all, public_url
 from gwm.io import storage
@@ -49,6 +54,11 @@ REPEATED = (
     "gwm: the list names some files more than once, and rows with the same key and keep_columns count once; if the "
     "rows are clips of a video, decode.clip_column names their column."
 )
+
+_Row = tuple[int, str, Mapping[str, object]]
+"""A row's number, its entry and its cells."""
+_Locate = Callable[[str], tuple[str, str, str]]
+"""`_located` for the entries of one list."""
 
 
 def listed_name(url: str) -> str:
@@ -95,6 +105,7 @@ class ListedSources:
     _rows: _Seen = field(default_factory=_Seen, init=False)
     """The names with their `row_hash`, of the rows that have a key or kept columns."""
     _num_repeats: Counter[str] = field(default_factory=Counter, init=False)
+    _with_members: ListedArchives = field(default_factory=ListedArchives, init=False)
 
     def of(
         self, rows: Iterable[ListedRow], folder: str, root: str, reach: Reach | None = None
@@ -102,27 +113,73 @@ class ListedSources:
         """Yields the inputs in a list file's rows, whose paths are relative to `folder`, named relative to `root`.
 
         `reach` limits where entries may point. It is None for gwm's own URLs, which were already checked.
+        Members of archives are kept for `archives_with_members`.
         """
-        rows, below, numbers = iter(rows), storage.path_from(folder, root), count(1)
-        while some := [_located(row, folder, below, reach) for row in islice(rows, READ_AT_ONCE)]:
-            kinds, sources = self._kinds([*dict.fromkeys(url for url, _, _ in some)]), list[Source]()
-            for url, name, (entry, row) in some:
-                own_key, columns = plain(cells_named([KEY], row).get(KEY)), kept(row, self.keep_columns)
-                is_described = self.usual == "image" and (own_key is not None or bool(columns))
-                source = Source(
-                    url=url,
-                    name=name,
-                    kind=kinds[url],
-                    key=str(plain(public_url(entry)) if own_key is None else own_key),
-                    columns=columns,
-                    version=_version_on_disk(url, kinds[url]),
-                    row_hash=hash_of(own_key, columns) if is_described else 0,
-                )
-                sources += self._parts_of(source, row, next(numbers))
+        numbered, below = enumerate(rows, 1), storage.path_from(folder, root)
+        locate = partial(_located, folder=folder, below=below, reach=reach)
+        archives: dict[str, Source | None] = {}
+        while some := [
+            (number, _without_label(entry), row) for number, (entry, row) in islice(numbered, READ_AT_ONCE)
+        ]:
+            files = self._without_members(some, locate, archives) if self.archives else some
+            sources = [*self._of_files(files, locate)]
             distinct = self._distinct(sources)
             if len(distinct) < len(sources) and reach:
                 say_once(REPEATED)
             yield from distinct
+
+    def archives_with_members(self) -> Iterator[Source]:
+        """Yields the archives of which the lists have named only some members. Call it after the last list."""
+        for archive in self._with_members.sources():
+            if self._names.new([archive.name]):
+                yield replace(archive, version=_version_on_disk(archive.url, "archive"))
+
+    def _without_members(
+        self, rows: Sequence[_Row], locate: _Locate, known: dict[str, Source | None]
+    ) -> list[_Row]:
+        """Keeps the rows that name members of archives, and returns the others."""
+
+        def archive_at(path: str) -> Source:
+            url, name, _ = locate(path)
+            return Source(url=url, name=name, kind="archive")
+
+        places = archives_among([entry for _, entry, _ in rows], archive_at, known)
+        for (number, _, row), place in zip(rows, places, strict=True):
+            if place and (member := self._member(place[1], row, number)):
+                self._with_members.add(place[0], member)
+        return [row for row, place in zip(rows, places, strict=True) if not place]
+
+    def _member(self, path: str, row: Mapping[str, object], number: int) -> ListedMember | None:
+        """Returns a member as its row describes it; None for a still image if only videos are wanted."""
+        suffix, fault = suffix_of(path), ""
+        kind = "frames" if suffix == FRAMES_SUFFIX else KINDS.get(suffix, self.usual)
+        if kind != "image":
+            if next(clips_of(Source(url=path, name=path, kind=kind), row, self.clip_column, number)).span_s:
+                fault = f"the list names a clip of {path}, but only whole videos are read from an archive"
+        elif self.usual != "image" and suffix not in MAY_BE_VIDEOS:
+            return None
+        key = plain(cells_named([KEY], row).get(KEY))
+        return ListedMember(path, kind, key if key is None else str(key), kept(row, self.keep_columns), fault)
+
+    def _of_files(self, rows: Sequence[_Row], locate: _Locate) -> Iterator[Source]:
+        """Yields the inputs of rows that name files, folders of frames or clips."""
+        places = [locate(entry) for _, entry, _ in rows]
+        files = [_file_behind(url) for url, _, _ in places]
+        kinds = self._kinds([*dict.fromkeys(url for url, _ in files)])
+        for (number, _, row), (_, name, entry), (url, span) in zip(rows, places, files, strict=True):
+            own_key, columns = plain(cells_named([KEY], row).get(KEY)), kept(row, self.keep_columns)
+            is_described = self.usual == "image" and (own_key is not None or bool(columns))
+            source = Source(
+                url=url,
+                name=name,
+                kind=kinds[url],
+                key=str(plain(public_url(entry)) if own_key is None else own_key),
+                columns=columns,
+                version=_version_on_disk(url, kinds[url]),
+                row_hash=hash_of(own_key, columns) if is_described else 0,
+                span_s=span,
+            )
+            yield from [source] if span else self._parts_of(source, row, number)
 
     def _parts_of(self, source: Source, row: Mapping[str, object], number: int) -> list[Source]:
         """Returns the clips that a row selects, or else its whole input. For clips, a TIFF is always one video."""
@@ -178,17 +235,28 @@ class ListedSources:
         return _looked_into(tuple(urls)) if self._is_mixed else {}
 
 
-def _located(row: ListedRow, folder: str, below: str, reach: Reach | None) -> tuple[str, str, ListedRow]:
-    """Returns the URL and name of a row's input, and the row without any class label after the path."""
-    entry = row[0]
-    labelled = entry[-1].isdigit() and re.fullmatch(r"(.+\.\w++)\s++\d++", entry)  # as in `photo.jpg 3`
-    if labelled and suffix_of(labelled[1]) in KINDS:
-        entry = labelled[1]
+def _without_label(entry: str) -> str:
+    """Returns an entry without any class label after its path, as in `photo.jpg 3`."""
+    labelled = entry[-1].isdigit() and re.fullmatch(r"(.+\.\w++)\s++\d++", entry)
+    return labelled[1] if labelled and suffix_of(labelled[1]) in KINDS else entry
+
+
+def _located(entry: str, folder: str, below: str, reach: Reach | None) -> tuple[str, str, str]:
+    """Returns the URL and the name of an entry's input, and the entry as its file is spelled."""
     if "\0" not in entry and "://" not in entry and storage.is_local(folder):
         entry = _as_on_disk(entry, folder)
     url, is_relative = located(entry, folder)
     name = posixpath.normpath(posixpath.join(below, entry)) if is_relative else listed_name(url)
-    return reach.marked(url, is_relative) if reach else url, name, (entry, row[1])
+    return reach.marked(url, is_relative) if reach else url, name, entry
+
+
+def _file_behind(url: str) -> tuple[str, Span | None]:
+    """Returns the file, and any clip of it, for a name that gwm gives: `walk.mp4/4-6.mp4` or `photo~row2.jpg`."""
+    span, video = span_in(url), url.rpartition("/")[0]
+    is_clip = span is not None and (suffix_of(video) in KINDS or url.endswith(FRAMES_SUFFIX))
+    if not (is_clip or ROW_MARK.search(url)) or is_web(url) or member_at(url) or is_there(url):
+        return url, None
+    return (video, span) if is_clip else (without_row(url), None)
 
 
 def _as_on_disk(entry: str, folder: str) -> str:

@@ -13,7 +13,8 @@ from gwm.common.console import say_once
 from gwm.common.errors import UnitError
 from gwm.config import DecodeLimits
 from gwm.inputs.columns import hash_of, kept
-from gwm.inputs.files import Contents, shown
+from gwm.inputs.contents import Contents
+from gwm.inputs.files import shown
 from gwm.inputs.kinds import METADATA_NAMES, PARQUET, Columns, Member, Source, member_at, suffix_of
 from gwm.inputs.layouts import FRAMES_SUFFIX
 from gwm.inputs.positions import position_at, without_position
@@ -146,13 +147,17 @@ def described_members(
     notes = dict.fromkeys(contents.notes)
     members = []
     for member in contents.members:
+        if member.span_s or not member_at(member.url):  # a list names it in vain
+            members.append(member)
+            continue
         places = [(table, path) for url, table in tables.items() for path in _paths_of(member, url)]
         rows = next((table.rows[path] for table, path in places if path in table.rows), ())
         fault = member.fault or next((table.fault for table, _ in places if table.fault), "")
         if tables and not (rows or member.columns or fault):
             notes[_lacks_rows(next(iter(tables)))] = None
         joined = ((*archive.columns, *row, *member.columns) for row in rows or [()])
-        members += _named_apart([_with_columns(member, columns, keep, fault) for columns in joined])
+        described = _named_apart([_with_columns(member, columns, keep, fault) for columns in joined])
+        members += described[:1] if archive.members else described  # then the list says which rows there are
     return contents._replace(members=members, notes=[*notes])
 
 

@@ -14,6 +14,7 @@ from gwm.common.errors import UnitError
 from gwm.common.limits import MAX_PARQUET_PICTURES
 from gwm.inputs.archives import ArchiveEntry, Index, clean_name
 from gwm.inputs.columns import KEY, kept, plain
+from gwm.inputs.file_column import is_table_of_masks
 from gwm.inputs.headings import heading_for, headings_for
 from gwm.inputs.kinds import FIRST_BYTES, KINDS, Kind, Value, kind_by_content, suffix_of
 from gwm.inputs.web import public_url
@@ -71,7 +72,9 @@ class ParquetReader:
         return next(self._bytes_columns(), None)
 
     def _bytes_columns(self) -> Iterator[str]:
-        if {b"source", b"inputs"} <= (self._file.schema_arrow.metadata or {}).keys():
+        if {b"source", b"inputs"} <= (self._file.schema_arrow.metadata or {}).keys() or is_table_of_masks(
+            self.names
+        ):
             return
         found = [field.name for field in self._file.schema_arrow if _holds_bytes(field.type)]
         yield from (name for wanted in BYTES_COLUMNS for name in found if name.lower() == wanted)

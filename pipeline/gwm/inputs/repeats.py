@@ -16,7 +16,12 @@ ROW_MARK = re.compile(r"~row\d+(?=(?:\.[^./]*)?$)")
 def as_row(source: Source, number: int) -> Source:
     """Returns an input under the name of its file's row with this number, from 2 on. Its key stays."""
     key = source.name if source.key is None else source.key
-    return replace(source, name=_marked(source.name, f"~row{number}"), key=key)
+    return replace(source, name=row_name(source.name, number), key=key)
+
+
+def row_name(name: str, number: int) -> str:
+    """Returns the name of a file's row with this number, from 2 on."""
+    return _marked(name, f"~row{number}")
 
 
 def is_repeat(source: Source) -> bool:

@@ -298,6 +298,7 @@ class Search:
                 if is_one:
                     raise
                 yield table
+        yield from listed.archives_with_members()
 
     def _one(self, file: File, name: str, kind: Kind | None) -> Iterator[Source]:
         """Yields a file as an input if it is a wanted image, video or archive, and otherwise counts it as skipped."""

@@ -9,7 +9,7 @@ from typing import Any, Generic, TypeVar
 from gwm.common.console import ANYWHERE, say_once, split_mark, with_mark, without_secrets
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
-from gwm.inputs.files import frames_in_archive, read_contents
+from gwm.inputs.contents import frames_in_archive, read_contents
 from gwm.inputs.frame_names import frames_among
 from gwm.inputs.kinds import (
     Source,

@@ -17,7 +17,14 @@ from gwm.common.text import NOT_TEXT
 from gwm.config import DecodeLimits
 from gwm.inputs.clip_lists import check_clip_column
 from gwm.inputs.columns import is_unreadable, partition_columns
-from gwm.inputs.file_column import FILE_NAMES, LIST_COLUMNS, chosen_column, first_text, names_a_file
+from gwm.inputs.file_column import (
+    FILE_NAMES,
+    chosen_column,
+    first_text,
+    is_table_of_masks,
+    names_a_file,
+    naming_columns,
+)
 from gwm.inputs.files import held_reader, open_input, parser_errors, shown
 from gwm.inputs.headings import cells_named, heading_for, headings_for
 from gwm.inputs.kinds import PARQUET, is_web, member_at, suffix_of
@@ -171,10 +178,15 @@ def _head_of_parquet(url: str, wanted: str | None) -> tuple[list[str], list[list
         usable = [name for name in reader.names if name not in reader.pixel_columns]
         if not usable or (wanted and heading_for(wanted, reader.pixel_columns)):
             raise UnitError(reader.why_no_files())
-        known = headings_for(LIST_COLUMNS, usable)
+        known = naming_columns(usable)
         is_named = wanted or known
         names = [
-            name for name in usable if wanted or not is_named or name in known or reader.holds_text(name)
+            name
+            for name in usable
+            if wanted
+            or not is_named
+            or name in known
+            or (reader.holds_text(name) and not is_table_of_masks(usable))
         ]
         first = (
             None

@@ -22,7 +22,7 @@ DELIMITERS = ",;\t"
 """The characters that may separate cells. In a .tsv file the last is the likeliest, and else the first."""
 DECLARED_DELIMITER = re.compile(r'"?sep=([^\w\s"]|\t)"?\n', re.IGNORECASE)
 """Matches the first line by which a table tells Excel its delimiter."""
-LIKE_A_HEADER = re.compile(r"[\w ]*(url|uri|link|path|file|name|image|photo|video)s?", re.IGNORECASE)
+LIKE_A_HEADER = re.compile(r"[\w ]*(url|uri|link|path|file|name|image|photo|video|source)s?", re.IGNORECASE)
 """Matches a heading of the first column, where any other word may be the name of a folder of frames."""
 ROWS_ABOVE = 10
 """The number of leading rows that are searched for the header, since a table may start with a title."""

@@ -48,6 +48,8 @@ class ImageChunk(_BaseChunk):
     stand_in: ClassVar[None] = None
     ahead: Sequence[str] = ()
     """URLs of the following chunks' images, to be prefetched; only set in the first of several consecutive chunks."""
+    fetched: Mapping[str, bytes] = field(default_factory=dict)
+    """The bytes of the images that the search of their archive has passed, by URL, until they are decoded."""
 
 
 @dataclass(slots=True, kw_only=True)

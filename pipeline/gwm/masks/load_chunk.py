@@ -4,7 +4,7 @@ A *window* is a few consecutive chunks of a video that share their sample frames
 """
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, cast
 
@@ -161,7 +161,10 @@ class ChunkLoader:
             self._downloads.close()
             self._downloads = _start_downloads([*chunk.files.urls, *chunk.ahead], self._config.decode)
         checksums: dict[str, int] | None = None if chunk.archive or not chunk.inputs else {}
-        loaded = load_stills(chunk.files, ahead=self._downloads, checksums=checksums, **self._still_options())
+        fetched, chunk.fetched = chunk.fetched, {}
+        loaded = load_stills(
+            chunk.files, ahead=self._downloads, fetched=fetched, checksums=checksums, **self._still_options()
+        )
         if checksums is not None:
             inputs = [*chunk.inputs]
             for position in loaded.away:
@@ -226,19 +229,23 @@ def load_stills(
     num_threads: int = 1,
     *,
     ahead: Downloads | None = None,
+    fetched: Mapping[str, bytes] | None = None,
     checksums: dict[str, int] | None = None,
     with_alpha: bool = False,
 ) -> LoadedImages:
     """Reads and downscales still images, one at a time; an unreadable image gets an entry in `errors`.
 
     Web images are downloaded concurrently, unless `ahead` is already prefetching them. Images in buckets are
-    prefetched. `checksums` is filled with each file's checksum, by URL. `with_alpha` also fills `for_alpha`.
+    prefetched, and those that are `fetched` are not read again. `checksums` is filled with each file's checksum, by
+    URL. `with_alpha` also fills `for_alpha`.
     """
     if ahead and not ahead.begins_with(_web_urls(files.urls)):
         ahead = None  # it fetches other images
     downloads = ahead or _start_downloads(files.urls, limits)
 
     def fetch(url: str) -> tuple[str, Fetched | None]:
+        if fetched and url in fetched:
+            return url, fetched[url]
         return url, read_if_small(url) if is_bucket_object(url) else downloads.result(url)
 
     num_ahead = OBJECTS_AHEAD if any(map(is_bucket_object, files.urls)) else 0  # archives are read in order

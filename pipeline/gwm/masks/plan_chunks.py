@@ -1,13 +1,14 @@
 """Splits the inputs into chunks, the units of work: groups of still images, or consecutive frames of one video."""
 
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from itertools import filterfalse, product
+from itertools import chain, filterfalse, product
 from typing import NamedTuple
 
-from gwm.common.errors import NothingToDoError
+from gwm.common.errors import NothingToDoError, UnitError
 from gwm.common.placement import WAITS_FOR_STORAGE
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
@@ -32,7 +33,8 @@ from gwm.formats.dataset import unit_id
 from gwm.formats.manifest import ShardEntry, input_key, input_versions, write_part
 from gwm.formats.names import cutout_url, delete_image_files, delete_video, overlay_url
 from gwm.inputs.checksums import UNKNOWN
-from gwm.inputs.files import Contents, with_size
+from gwm.inputs.contents import Contents
+from gwm.inputs.files import with_size
 from gwm.inputs.kinds import ANIMATION_SUFFIXES, Source, member_at, suffix_of
 from gwm.inputs.layouts import frames_by_video
 from gwm.inputs.metadata_files import described_members
@@ -43,6 +45,7 @@ from gwm.media.ffmpeg.index import VideoIndex
 from gwm.media.frames import FrameList, all_frames
 from gwm.media.runs import MOST_UNITS, RUN_FRAMES, WINDOW_CHUNKS, keyframes_before
 from gwm.resume.corrections import corrected_shard
+from gwm.resume.members import members_by_unit, with_earlier_members
 from gwm.resume.units import Input, Unit
 from gwm.roi import RegionsOfInterest
 
@@ -82,9 +85,12 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
             yield self._plan_image_files(unit)
             return
         source = with_size(unit.sources[0])
-        whole = whole_unit(input_unit([source], self._fingerprint), source)
-        plans = self._plans_as_begun(source, whole, unit.begun)
-        if source.kind == "archive" and self._output.record.kept_types:
+        if source.members:
+            whole, plans = self._plan_listed_members(source, unit.begun)
+        else:
+            whole = whole_unit(input_unit([source], self._fingerprint), source)
+            plans = self._plans_as_begun(source, whole, unit.begun)
+        if source.kind == "archive" and not source.members and self._output.record.kept_types:
             outdated = [entry for entry in unit.begun if entry.versions != whole.versions]
             self._update_kept_columns(outdated, plans, whole.versions)
             self._remove_renamed_members(outdated, plans)
@@ -96,6 +102,63 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
                     _choose_predictors(chunks, whole.keys, self._stand_ins)
         yield from in_runs(self.name(), whole, plans, unit.settled)
 
+    def _plan_listed_members(
+        self, archive: Source, begun: Sequence[ShardEntry]
+    ) -> tuple[Unit, list[Plan[Chunk]]]:
+        """Plans the members that a list names, and those that earlier lists named. Returns the archive's unit too.
+
+        Images stay in the chunks that earlier runs wrote, so a longer list costs only its further rows.
+        """
+        config = self._config
+        earlier = members_by_unit(self._output, begun)
+        searched = Unit(unit=input_unit([archive], self._fingerprint), source=archive.name)
+        wanted = with_earlier_members(archive, chain(*earlier.values()))
+        contents, plans = opened(
+            self.name(), searched, wanted, config.decode, config.keep_columns, fetches=True
+        )
+        contents = described_members(wanted, contents, config.keep_columns, config.decode)
+        whole = replace(whole_unit(searched.unit, archive, contents.checksum), notes=contents.notes)
+        images = {member.name: member for member in contents.members if member.kind == "image"}
+        groups = [[images.pop(name) for name in names if name in images] for names in earlier.values()]
+        groups += _in_chunks([*images.values()], config.chunk_images)
+        plans += self._plan_archived_images(archive, contents, filter(None, groups), config.chunk_images)
+        for member in contents.members:
+            if member.kind != "image":
+                plans += [
+                    self._plan_archived_video(archive, member, self._config_as_begun(member, begun), begun)
+                ]
+        self._update_begun_members(archive, begun, plans, whole.versions)
+        return whole, plans
+
+    def _config_as_begun(self, video: Source, begun: Sequence[ShardEntry]) -> SegmentConfig:
+        """Returns the config with the size of chunks in which earlier runs began a video."""
+        own = {entry.unit for entry in begun if entry.num_rows and entry.source == video.name}
+        configs = [
+            replace(self._config, chunk_images=size) for size in (chunk_sizes(self._job) if own else ())
+        ]
+        for config in configs if configs[1:] else ():
+            with suppress(UnitError):
+                if own <= {chunk.unit for chunk in self._plan_video(video, config, begun)[0]}:
+                    return config
+        return self._config
+
+    def _update_begun_members(
+        self, archive: Source, begun: Sequence[ShardEntry], plans: Sequence[Plan[Chunk]], versions: bytes
+    ) -> None:
+        """Brings an archive's earlier units up to date with its list: their keys, their columns and their total."""
+        num_units, listed = len(all_units(plans)), {f"{archive.name}/{each.path}" for each in archive.members}
+        inputs = {
+            chunk.unit: [each for each in chunk.inputs if each.name in listed] for chunk in _chunks_in(plans)
+        }
+        if not inputs:
+            return  # the archive cannot be read now
+        outdated = (entry for entry in begun if (entry.versions, entry.video_units) != (versions, num_units))
+        corrected = (corrected_shard(self._output, entry, inputs.get(entry.unit, ())) for entry in outdated)
+        write_part(
+            self._output.url,
+            [replace(each, versions=versions, video_units=num_units) for each in corrected if each],
+        )
+
     def _update_kept_columns(
         self, outdated: Sequence[ShardEntry], plans: Sequence[Plan[Chunk]], versions: bytes
     ) -> None:
@@ -103,12 +166,12 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
 
         A shard is outdated if the archive, or a file that describes it, was written since.
         """
-        members_by_unit = {chunk.unit: chunk.inputs for chunk in _chunks_in(plans)}
+        members = {chunk.unit: chunk.inputs for chunk in _chunks_in(plans)}
         updated = []
         for entry in outdated:
-            if entry.num_rows and entry.unit not in members_by_unit:
+            if entry.num_rows and entry.unit not in members:
                 continue
-            corrected = corrected_shard(self._output, entry, members_by_unit.get(entry.unit, ()))
+            corrected = corrected_shard(self._output, entry, members.get(entry.unit, ()))
             if corrected:
                 updated.append(replace(corrected, versions=versions))
         write_part(self._output.url, updated)
@@ -202,27 +265,34 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
             ]
             contents = contents._replace(members=members)
         whole.notes = [*contents.notes, *_numbered_image_notes(archive, contents, config)]
-        plans += self._plan_archived_images(archive, contents, config.chunk_images)
-        for member in joined_as_begun(archive, contents.members, {entry.source for entry in begun}):
-            if member.kind != "image":
-                video = Unit(unit=input_unit([member], self._fingerprint), source=member.name)
-                holder = archive.name if member_at(member.url) else None
-                plan_member = partial(self._plan_video, member, config, begun, holder)
-                plans.append(attempted(self.name(), video, plan_member))
-        return plans
-
-    def _plan_archived_images(
-        self, archive: Source, contents: Contents, chunk_images: int
-    ) -> list[Plan[Chunk]]:
-        """Splits an archive's still images into chunks; returns a plan for each run of chunks that one worker reads."""
         images = [member for member in contents.members if member.kind == "image"]
         # Apart, so that a further row in a metadata file changes no finished chunk.
-        groups = [*filterfalse(is_repeat, images)], [*filter(is_repeat, images)]
-        chunks: list[Chunk] = [
-            self._image_chunk(group[start : start + chunk_images], archive.name, archive.name)
-            for group in groups
-            for start in range(0, len(group), chunk_images)
-        ]
+        groups = _in_chunks([*filterfalse(is_repeat, images)], config.chunk_images)
+        groups += _in_chunks([*filter(is_repeat, images)], config.chunk_images)
+        plans += self._plan_archived_images(archive, contents, groups, config.chunk_images)
+        for member in joined_as_begun(archive, contents.members, {entry.source for entry in begun}):
+            if member.kind != "image":
+                plans.append(self._plan_archived_video(archive, member, config, begun))
+        return plans
+
+    def _plan_archived_video(
+        self, archive: Source, member: Source, config: SegmentConfig, begun: Sequence[ShardEntry]
+    ) -> Plan[Chunk]:
+        video = Unit(unit=input_unit([member], self._fingerprint), source=member.name)
+        holder = archive.name if member_at(member.url) else None
+        return attempted(self.name(), video, partial(self._plan_video, member, config, begun, holder))
+
+    def _plan_archived_images(
+        self, archive: Source, contents: Contents, groups: Iterable[Sequence[Source]], chunk_images: int
+    ) -> list[Plan[Chunk]]:
+        """Makes a chunk of each group of an archive's images; returns a plan for each run that one worker reads."""
+        chunks: list[Chunk] = []
+        for group in groups:
+            chunk = self._image_chunk(group, archive.name, archive.name)
+            chunk.fetched = {
+                url: contents.fetched[url] for url in chunk.files.urls if url in contents.fetched
+            }
+            chunks.append(chunk)
         run_images = max(RUN_FRAMES, IMAGES_PER_SEEK_COST * contents.seek_cost)
         run_chunks = min(MOST_UNITS, 1 + run_images // chunk_images)
         runs = [chunks[start : start + run_chunks] for start in range(0, len(chunks), run_chunks)]
@@ -286,6 +356,10 @@ def _choose_predictors(chunks: Sequence[VideoChunk], keys: bytes, stand_ins: Sta
         of_chunk = of_frames[chunk.start : chunk.start + len(chunk.frame_index)]
         if all(of_chunk):
             chunk.stand_in = of_chunk[0]
+
+
+def _in_chunks(images: list[Source], size: int) -> list[list[Source]]:
+    return [images[start : start + size] for start in range(0, len(images), size)]
 
 
 def _chunks_in(plans: Sequence[Plan[Chunk]]) -> Iterator[Chunk]:

@@ -11,7 +11,7 @@ from gwm.engine.planning import frames_as_begun, opened
 from gwm.engine.stage import Stage
 from gwm.formats.manifest import input_key
 from gwm.inputs.files import with_size
-from gwm.inputs.kinds import Source
+from gwm.inputs.kinds import OFTEN_ANIMATED, TIFF_SUFFIXES, Source
 from gwm.inputs.still_images import StillImages, as_sequence
 from gwm.io.listing import in_order
 from gwm.resume.reconcile import Reconciler
@@ -45,7 +45,12 @@ class FindArchivedVideos(Stage[Input, tuple[InputVideo, ...]]):
 def unfinished_videos(running: JobRun, inputs: JobInputs) -> list[InputVideo]:
     """Returns the videos that lack masks, and those of archives that lack any. It deletes their outdated results."""
     unfinished = list(in_order(_with_size, _unfinished(running.job, inputs)))
-    archives = [work for work in unfinished if work.sources[0].kind == "archive"]
+    archives = [
+        work
+        for work in unfinished
+        if work.sources[0].kind == "archive"
+        and not work.sources[0].members.are_images_without(TIFF_SUFFIXES | OFTEN_ANIMATED)
+    ]
     videos = [video for work in unfinished for video in _videos_among(work.sources, work)]
     if archives and not inputs.begins_with_images(MAX_IMAGES_IN_A_ROW):
         for archived in running.executor.run([FindArchivedVideos(running.job)], archives):

@@ -174,7 +174,10 @@ def value_range(sources: Iterable[Source], limits: DecodeLimits) -> EstimatedRan
     searched = Spread[str](IMAGES_SEARCHED)
     videos = Spread[str](IMAGES_MEASURED)
     num_folders = 0
-    for source in islice(unpacked(islice(sources, READ_AT_ONCE), limits, READ_AT_ONCE), READ_AT_ONCE):
+    first = (
+        each for each in islice(sources, READ_AT_ONCE) if not each.members.are_images_without(DEEP_SUFFIXES)
+    )
+    for source in islice(unpacked(first, limits, READ_AT_ONCE), READ_AT_ONCE):
         urls = [source.url]
         if source.kind == "frames" and num_folders < IMAGES_MEASURED:
             num_folders += 1

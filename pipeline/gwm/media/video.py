@@ -19,7 +19,8 @@ from av.video.stream import VideoStream
 from gwm.common.errors import GwmError, UnitError
 from gwm.common.text import text_of
 from gwm.inputs.animations import is_webp
-from gwm.inputs.files import frames_in_archive, open_input, present
+from gwm.inputs.contents import frames_in_archive
+from gwm.inputs.files import open_input, present
 from gwm.inputs.frame_names import frames_among, is_reordered
 from gwm.inputs.image_files import look_at_image, value_range_here
 from gwm.inputs.kinds import FrameSpan, Source, Span, member_at

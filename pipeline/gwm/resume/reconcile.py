@@ -18,6 +18,7 @@ from gwm.inputs.kinds import Source
 from gwm.inputs.still_images import StillImages
 from gwm.resume.corrections import correct_rows
 from gwm.resume.finished import EarlierCounts, FinishedInputs
+from gwm.resume.members import compared, with_earlier_members
 from gwm.resume.missing import JobScope, Missing, MissingCounts
 from gwm.resume.removals import Removals
 from gwm.resume.renames import renamed_inputs
@@ -50,6 +51,7 @@ class Reconciler:
             is_dry: whether this is a dry run, which corrects no rows.
         """
         self._spec = config.videos if isinstance(config, PrepareConfig) else config.images
+        self._is_flow = isinstance(config, PrepareConfig)
         self._prune = config.prune
         self._output = output
         self._manifest = manifest
@@ -117,6 +119,8 @@ class Reconciler:
 
         If it has none, it is counted as finished. A frame budget allows it `max_units` more units.
         """
+        if video.members:
+            video = self._reconcile_members(video, max_units)
         results = self.finished.video_results(video)
         for entry in results.outdated:
             self._removals.schedule_result(video.name, entry)
@@ -129,6 +133,29 @@ class Reconciler:
         if work is None:
             self._counts.add_video(results.settled)
         return work
+
+    def _reconcile_members(self, archive: Source, max_units: int | None) -> Source:
+        """Settles an archive of which a list names some members, and returns it with those that its plan needs.
+
+        With `prune`, one that has lost a row is processed again. Otherwise its earlier members keep their results.
+        """
+        units = self._manifest.current(archive)
+        if (
+            units
+            and self._prune
+            and self._scope.is_whole_output
+            and compared(archive, self._output, units)[1]
+        ):
+            self._manifest.mark_changed(archive.name)
+            return archive
+        if not units or not self._is_flow:  # the worker that plans masks reads which members they have
+            return archive
+        if archive.name in self._manifest.archives_to_reread:
+            if not compared(archive, self._output, units)[0]:
+                self._manifest.accept(archive)
+            elif max_units == 0:
+                self._manifest.archives_to_reread.discard(archive.name)
+        return with_earlier_members(archive, (entry.source for entry in units if entry.is_video))
 
     def reconcile_missing(
         self, is_in_part: Callable[[int], bool], new_inputs: Callable[[], Iterable[Source]]

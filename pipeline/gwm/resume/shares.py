@@ -287,9 +287,10 @@ def _progress_so_far(
         if clips:
             recording = recordings.recording_of(source.name)
             frames_by_recording[recording] += sum(clip.num_rows for clip in clips)
+        if clips and source.name not in manifest.archives_to_reread:
             max_clips = max(clip.video_units for clip in clips)
         else:
-            max_clips = budget + 1  # its length is unknown, so only the budget limits it
+            max_clips = len(clips) + budget + 1  # its length is unknown, so only the budget limits it
         if len(clips) < max_clips and source.name not in recordings.copies:
             is_archive = source.kind == "archive"
             unfinished.append(

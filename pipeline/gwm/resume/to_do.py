@@ -22,7 +22,7 @@ from gwm.formats.side_files import SideFiles
 from gwm.inputs.checksums import UNKNOWN
 from gwm.inputs.columns import TEXT, columns_of_partitions, types_of
 from gwm.inputs.files import with_size
-from gwm.inputs.kinds import Kind, Source, is_web
+from gwm.inputs.kinds import Kind, ListedMembers, Source, is_web
 from gwm.inputs.listed_versions import with_listed_versions
 from gwm.inputs.lists import listed_name
 from gwm.inputs.search import Search, input_root, searched_by
@@ -31,6 +31,7 @@ from gwm.inputs.still_images import Found, StillImages, as_sequence, joined, nam
 from gwm.io import storage
 from gwm.resume.comparison import name_below, was_video
 from gwm.resume.corrections import has_correction
+from gwm.resume.members import compared
 from gwm.resume.missing import JobScope
 from gwm.resume.moves import follow_move
 from gwm.resume.parts import PartListing
@@ -158,7 +159,13 @@ class JobInputs:
             keep_columns=() if isinstance(config, PrepareConfig) else config.keep_columns,
             limits=self.output.record.list_options(config.decode) if self.output else config.decode,
         )
-        return find_inputs(self.spec, self.root, search)
+        return map(self._as_begun, find_inputs(self.spec, self.root, search))
+
+    def _as_begun(self, found: Found) -> Found:
+        """Returns an archive as a whole if the output has it so, although a list names only some of its members."""
+        if isinstance(found, Source) and found.members and self.manifest().knows_whole(found.name):
+            return replace(found, members=ListedMembers(), row_hash=0)
+        return found
 
     def _listed(self) -> Iterator[Source]:
         """Yields each input of `_found` by itself."""
@@ -272,6 +279,9 @@ class JobInputs:
         if first is None:
             return count == 0
         leading = islice(chain([first], sources), count)
+        if first.members:
+            listed = takewhile(lambda archive: archive.members.are_images_without(()), leading)
+            return any(total >= count for total in accumulate(len(archive.members) for archive in listed))
         if first.kind == "archive":
             running_bytes = accumulate(source.size_bytes or 0 for source in leading)
             are_large_enough = any(total >= count * USUAL_PHOTOGRAPH_BYTES for total in running_bytes)
@@ -348,6 +358,10 @@ class JobInputs:
         """Whether a large input's stamp has changed through a move of the project, or a correction of its rows."""
         if self._has_moved or not source.row_hash or self.output is None:
             return self._has_moved
+        if source.members and not self._record.kept_types:
+            return any(compared(source, self.output, self.manifest().current(source))) or any(
+                member.key is not None for member in source.members
+            )
         return source.kind == "archive" or has_correction(
             self.output, self.manifest().current(source), source
         )

@@ -52,7 +52,7 @@ class WorkCollector:
                 continue
             max_units = None if self._clips_allowed is None else self._clips_allowed.get(source.name, 0)
             work = self._reconciler.reconcile_video(recorded, max_units)
-            if self._key_check and source.kind == "archive":
+            if self._key_check and source.kind == "archive" and not source.members:
                 self._key_check.add(source, is_new=work is not None and not work.begun)
             if work is not None:
                 yield work

@@ -11,7 +11,7 @@ import pytest
 from gwm.cli.main import main
 from gwm.commands.segment import segment
 from gwm.config import DecodeLimits
-from gwm.inputs import animations, file_kinds, files
+from gwm.inputs import animations, contents, file_kinds
 from gwm.inputs.sources import find_images
 from gwm.media.frames import all_frames
 from gwm.media.video import probe
@@ -131,7 +131,7 @@ def test_an_archive_that_was_begun_with_animations_as_still_images_goes_on(
     pack(tmp_path / "in/a.tar", {f"{number}.gif": animation("gif", 1 + (number == 0)) for number in range(6)})
     config = segment_stages.config(images=str(tmp_path / "in"), chunk_images=2)
     with monkeypatch.context() as earlier:
-        earlier.setattr(files, "is_animation", lambda _: False)
+        earlier.setattr(contents, "is_animation", lambda _: False)
         earlier.setattr("gwm.engine.planning.sandboxed", lambda _, function, *given: function(*given))
         segment(config)
     begun = rows(config.output)

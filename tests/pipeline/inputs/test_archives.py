@@ -19,7 +19,8 @@ from gwm.adaptation.plan import chosen_inputs
 from gwm.cli.main import main
 from gwm.common.errors import UnitError
 from gwm.config import AdaptConfig
-from gwm.inputs.files import read_contents, read_input
+from gwm.inputs.contents import read_contents
+from gwm.inputs.files import read_input
 from gwm.inputs.kinds import Source
 from gwm.inputs.sources import find_images
 from gwm.io import storage

@@ -9,7 +9,8 @@ import pytest
 
 from gwm.common.console import say_once
 from gwm.config import DecodeLimits
-from gwm.inputs.files import read_contents, read_input
+from gwm.inputs.contents import read_contents
+from gwm.inputs.files import read_input
 from gwm.inputs.kinds import Source
 from gwm.inputs.sources import find_images, find_videos, unpacked
 from tests.helpers.input_files import FRAMES, Said, encoded, pack, put

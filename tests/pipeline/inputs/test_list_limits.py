@@ -17,7 +17,7 @@ from tests.helpers.input_files import put
 LISTING = """
 import sys
 from gwm.common.errors import GwmError, UnitError
-from gwm.inputs.files import read_contents
+from gwm.inputs.contents import read_contents
 from gwm.inputs.sources import find_images
 from gwm.media.video import probe
 try:

@@ -20,7 +20,8 @@ from gwm.common.errors import GwmError, UnitError
 from gwm.extras.recordings.file_names import parse_recording_name
 from gwm.flow.flow_files import decode_flo, encode_flo
 from gwm.formats.rle import decode_mask, encode_mask
-from gwm.inputs.files import read_contents, read_input
+from gwm.inputs.contents import read_contents
+from gwm.inputs.files import read_input
 from gwm.inputs.kinds import Source
 from gwm.inputs.patterns import expand_braces, matcher
 from gwm.io.s3_listing import split_off_keys

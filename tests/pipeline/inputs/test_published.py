@@ -16,7 +16,7 @@ from gwm.common.errors import GwmError
 from gwm.config import DecodeLimits
 from gwm.extras.demo.scenes import write_video
 from gwm.extras.recordings.file_names import parse_recording_name
-from gwm.inputs.files import read_contents
+from gwm.inputs.contents import read_contents
 from gwm.inputs.patterns import expand_braces
 from gwm.inputs.sources import find_images, find_videos
 from gwm.roi.files import key_for, say_rivals

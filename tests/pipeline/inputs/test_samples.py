@@ -10,7 +10,8 @@ import pytest
 from gwm.adaptation.plan import chosen_inputs
 from gwm.common.console import say_once
 from gwm.config import AdaptConfig, DecodeLimits
-from gwm.inputs.files import Contents, read_contents, read_input
+from gwm.inputs.contents import Contents, read_contents
+from gwm.inputs.files import read_input
 from gwm.inputs.kinds import Source
 from gwm.inputs.sources import find_images
 from tests.helpers.input_files import write_tar
@@ -40,7 +41,7 @@ def contents_of(tar: Path, at_most: int | None = None, tar_field: str | None = N
 )
 def test_which_field_stands_for_a_sample(names: str, taken: str, tmp_path: Path) -> None:
     tar = write_tar(tmp_path / "a.tar", dict.fromkeys(names.split(), b"x"))
-    members, _, _, notes, _ = contents_of(tar)
+    members, _, _, notes, *_ = contents_of(tar)
     assert [member.name[1:] for member in members] == taken.split()
     assert len({member.key for member in members}) == len(members)
     assert bool(notes) == (names != taken)

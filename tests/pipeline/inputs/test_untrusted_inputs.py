@@ -15,7 +15,8 @@ from gwm.cli.main import main
 from gwm.common.console import PUBLIC_ONLY, REFUSED, say_once, split_mark
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
-from gwm.inputs.files import open_input, present, read_contents, read_input
+from gwm.inputs.contents import read_contents
+from gwm.inputs.files import open_input, present, read_input
 from gwm.inputs.kinds import Source, is_web
 from gwm.inputs.reach import Reach, located
 from gwm.inputs.sources import find_images

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from gwm.config import DecodeLimits
-from gwm.inputs.files import read_contents
+from gwm.inputs.contents import read_contents
 from gwm.inputs.kinds import Source
 from gwm.media.frames import probed_frames
 from gwm.media.video_digests import FIRST_PACKETS, video_digest

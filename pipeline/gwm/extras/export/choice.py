@@ -3,6 +3,7 @@
 import posixpath
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import chain
 
 from gwm.common.console import counted, printable, say
 from gwm.common.errors import GwmError
@@ -51,7 +52,9 @@ def read_choice(config: ExportConfig, output: Dataset) -> Choice | None:
     choice = Choice()
     unmatched = []
     with without_log_messages():
-        for listed in find_images(spec, archives=True, limits=config.decode):
+        for listed in chain.from_iterable(
+            map(_lines_of, find_images(spec, archives=True, limits=config.decode))
+        ):
             if not choice.names and _locates_an_input(listed, manifest):
                 if was_made_from_list:
                     return None
@@ -70,6 +73,15 @@ def read_choice(config: ExportConfig, output: Dataset) -> Choice | None:
         say(f"gwm: {message}.")
     choice.units = {unit.entry.unit for name in choice.inputs for unit in manifest.find(name, None)}
     return choice
+
+
+def _lines_of(listed: Source) -> list[Source]:
+    """Returns the members of an archive as the list names them, or else the input itself."""
+    members = (
+        Source(url=f"{listed.url}/{each.path}", name=f"{listed.name}/{each.path}", kind=each.kind)
+        for each in listed.members
+    )
+    return [*members] or [listed]
 
 
 def _locates_an_input(listed: Source, manifest: Manifest) -> bool:
