@@ -132,7 +132,9 @@ def test_an_archive_that_was_begun_with_animations_as_still_images_goes_on(
     config = segment_stages.config(images=str(tmp_path / "in"), chunk_images=2)
     with monkeypatch.context() as earlier:
         earlier.setattr(contents, "is_animation", lambda _: False)
-        earlier.setattr("gwm.engine.planning.sandboxed", lambda _, function, *given: function(*given))
+        earlier.setattr(
+            "gwm.engine.planning.sandboxed", lambda _, function, *given, **named: function(*given, **named)
+        )
         segment(config)
     begun = rows(config.output)
     next(Path(config.output, "shards").iterdir()).unlink()

@@ -63,6 +63,9 @@ def test_a_filtered_table_of_masks_gives_its_rows_again(
     assert run_segment(folder / "doubtful.parquet", *options).summary["images"] == 0
     assert main(["export", str(done.output), str(tmp_path / "images"), "format=images"]) == 0
     assert (tmp_path / "images/a.tar/004.jpg").read_bytes() == jpegs[4]
+    chosen_list = listing(folder, "a.tar/002.jpg", "c.zip/003.jpg")
+    assert main(["export", str(whole.output), f"{tmp_path}/two", "format=png", f"images={chosen_list}"]) == 0
+    assert sorted(path.name for path in tmp_path.glob("two/*/*.png")) == ["002.png", "003.png"]
     assert main(["evaluate", str(done.output), str(whole.output), f"output={tmp_path}/scores"]) == 0
     scores = json.loads((tmp_path / "scores/summary.json").read_text())
     assert (scores["images"], scores["agreement"]) == (9, 1)
