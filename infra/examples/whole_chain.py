@@ -26,7 +26,7 @@ def main() -> None:
     parser.add_argument("--prepare-config")
     parser.add_argument("--train-config")
     parser.add_argument("--max-frames", type=int, default=160, help="the number of frames that get flow")
-    parser.add_argument("--num-workers", type=int, default=2, help="the DDP workers of the training")
+    parser.add_argument("--num-workers", type=int, default=2, help="the workers of the training")
     parser.add_argument(
         "--min-quality", type=float, default=0.6, help="masks that are less sharp are dropped"
     )

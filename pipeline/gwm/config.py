@@ -412,7 +412,7 @@ class TrainConfig:
     """With precision=auto, a frozen backbone computes in int8 where that is faster, as in gwm segment."""
     seed: int = 0
     num_workers: int = 1
-    """The number of DDP workers; without a cluster, a single worker trains in the command's own process."""
+    """The number of training workers; without a cluster, a single worker trains in the command's own process."""
     max_bad_batches: int = 20
     """Batches whose loss or gradient is not finite are skipped; more than this many end the run."""
     checkpoint_every_steps: int = 500
@@ -524,7 +524,7 @@ class DistillConfig:
     batch_size: int = 8
     """The crops of one step: divided over the workers."""
     num_workers: int = 1
-    """The number of DDP workers; without a cluster, a single worker trains in the command's own process."""
+    """The number of training workers; without a cluster, a single worker trains in the command's own process."""
     seed: int = 0
     decode: FrameSelection = FrameSelection()
     report: ReportConfig = ReportConfig(num_samples=6)

@@ -1,6 +1,6 @@
 """Runs `gwm demo`: the README's three commands from videos to merged masks, on a Ray instance that the demo starts.
 
-Ray Data computes RAFT's flow, Ray Train trains the default model with the quadratic loss on two DDP workers, and Ray
+Ray Data computes RAFT's flow, Ray Train trains the default model with the quadratic loss on two workers, and Ray
 Data segments with DINO merging. Each command is printed before it runs, and has a run in one MLflow store.
 """
 

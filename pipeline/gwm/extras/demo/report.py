@@ -87,12 +87,12 @@ def write_results(
 
 
 def _ran_on(summary: Mapping[str, Any]) -> str:
-    """Returns a job's engine and number of DDP workers as text for the report.
+    """Returns a job's engine and number of training workers as text for the report.
 
     The summary lacks both if the training was killed just before writing it.
     """
     engine, num_workers = summary.get("engine", ""), summary.get("num_workers", 1)
-    return f"{engine}, {num_workers} DDP workers" if num_workers > 1 else str(engine)
+    return f"{engine}, {num_workers} training workers" if num_workers > 1 else str(engine)
 
 
 def _merging(merging: Mapping[str, Any]) -> Iterator[str]:

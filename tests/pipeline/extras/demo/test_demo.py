@@ -222,7 +222,7 @@ def test_the_chain_runs_on_ray_with_two_workers_and_merging(monkeypatch: pytest.
     shown = {title: report.count(f"<small>{title}</small>") for title in ("flow", "regions", "merged mask")}
     assert shown == {"flow": 3, "regions": 3 + 3, "merged mask": 3 + 3}  # frames with flow, and new images
     assert all(
-        words in report for words in ("Training loss", f"{100 * summary['j_mean']:.1f}", "2 DDP workers")
+        words in report for words in ("Training loss", f"{100 * summary['j_mean']:.1f}", "2 training workers")
     )
 
     again = answer("demo").summary
