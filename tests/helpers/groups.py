@@ -18,6 +18,7 @@ SLOW_GROUPS = {
     "cluster": (
         "infra/test_examples.py",
         "pipeline/cli/",
+        "pipeline/end_to_end/test_first_use.py",
         "pipeline/end_to_end/test_growing_bucket.py",
         "pipeline/engine/test_growing_cluster.py",
         "pipeline/engine/test_shared_cluster.py",
