@@ -63,13 +63,18 @@ class Workload:
 
     @staticmethod
     def left_of(job: Job[PrepareConfig] | Job[SegmentConfig], inputs: JobInputs) -> "Workload":
-        """Returns a `Workload` (is Ray worth starting?) for the inputs that have no results in the output yet."""
+        """Returns a `Workload` (is Ray worth starting?) for the inputs that have no results in the output yet.
+
+        The first part of a job runs where the whole job would, because a dry run plans the rest from its speed.
+        """
 
         def is_left(test: Callable[[Iterable[Source]], bool]) -> bool:
             found = Dataset.found(job.output.url)
             known = inputs.manifest()
             if len(known) > MOST_KEPT:  # to list them twice would take longer than Ray does
                 return False
+            if job.part and not len(known) and any(True for _ in inputs):
+                return test(inputs.of_all_parts())
             if found is None or not job.config.retry_quarantined:
                 return test(_sources_of(inputs.to_do(found or job.output, known)))
             is_so = test(_sources_of(inputs.to_do(found, found.read_manifest(retry=True), retry=True)))

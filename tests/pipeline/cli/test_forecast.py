@@ -13,6 +13,7 @@ import pytest
 from gwm.cli.dry_run import describe
 from gwm.commands.prepare import prepare
 from gwm.commands.segment import segment
+from gwm.commands.segment_plan import plan_segment
 from gwm.common.errors import GwmError
 from gwm.config import SegmentConfig, TrainConfig
 from gwm.formats.job_states import read_states, write_state
@@ -51,6 +52,17 @@ def test_photographs_and_all_their_files_are_foreseen(rehearsed: SegmentConfig) 
     assert plan["output_bytes"] == pytest.approx(bytes_in(rehearsed.output), rel=0.2)
     plan = describe(rehearsed)
     assert (plan["images"], plan["hours"], plan["output_bytes"]) == (48, 0, bytes_in(rehearsed.output))
+
+
+def test_the_first_part_of_a_large_job_is_not_too_small_for_ray(
+    segment_stages: StagesOfSegment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_photographs(tmp_path / "photos", 48)
+    monkeypatch.setattr("gwm.engine.workload.FEW_PHOTOGRAPHS", 40)
+    config = segment_stages.config(images=str(tmp_path / "photos"), part="1/4")
+    assert not plan_segment(config).workload.is_small()
+    segment_stages.run(config)
+    assert plan_segment(replace(config, part="2/4")).workload.is_small()
 
 
 def test_the_hours_leave_out_the_start_of_workers_and_cores_follow_the_stages(
