@@ -2,7 +2,7 @@
 
 import math
 import sys
-from collections import Counter
+from collections import defaultdict
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
@@ -42,8 +42,8 @@ class Census:
     """Its images and frames, regardless of any frame budget."""
     num_loose_images: int = 0
     """Those of them that are files of their own."""
-    earlier: Counter[str] = field(default_factory=Counter)
-    coming: Counter[str] = field(default_factory=Counter)
+    earlier: dict[str, float] = field(default_factory=lambda: defaultdict(float))
+    coming: dict[str, float] = field(default_factory=lambda: defaultdict(float))
     """The `rows` of a frame budget's clips so far and of those to come, with what they cost besides their flow:
     `videos` to index, `decoded` frames, and stored `background` frames."""
 
