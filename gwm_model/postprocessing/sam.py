@@ -115,13 +115,13 @@ class Sam:
         for some in in_lists(images, IMAGES_AT_ONCE[device.type]):
             squares = [cv2.resize(image, (self.side_px,) * 2, interpolation=method) for image in some]
             maps = self.embed_squares(upload(squares, device).permute(0, 3, 1, 2) / 255)
-            embeddings += map(list, zip(*(each.split(1) for each in maps), strict=True))
+            embeddings += ([each[row, None] for each in maps] for row in range(len(some)))
         return embeddings
 
     @torch.inference_mode()
     def embed_squares(self, squares: Float[Tensor, "B 3 S S"]) -> Embedding:
         """Returns the embedding of a batch in [0, 1], which has SAM's input size and is on its device."""
-        mean, std = upload_numbers(np.float32([MEAN, STD]), squares.device)[:, :, None, None]
+        mean, std = upload_numbers(np.array([MEAN, STD], np.float32), squares.device)[:, :, None, None]
         with cuda_settings(squares.device):
             return [*self._model.get_image_embeddings((squares - mean) / std)]
 
