@@ -20,7 +20,7 @@ from gwm.resume.units import Clip, SampledClip
 from gwm.roi import RegionsOfInterest
 from gwm_model.flow.shots import find_cuts
 from gwm_model.flow.stillness import is_motionless
-from gwm_model.images import encode_pixels, resize_image
+from gwm_model.images import encode_pixels, interleaved, resize_image
 
 CONTEXT_JPEG = (
     cv2.IMWRITE_JPEG_QUALITY,
@@ -95,7 +95,7 @@ class DecodeClip(Stage[Clip, Clip]):
         size = stored_size(clip, self._config)
 
         def encode(index: int) -> ContextFrame:
-            image = resize_image(frames[index].transpose(1, 2, 0), *size)
+            image = resize_image(interleaved(frames[index]), *size)
             return ContextFrame(clip.frame_index[index], encode_pixels(".jpg", image, CONTEXT_JPEG))
 
         clip.background = [encode(index) for index in _indices_in(clip, clip.background_positions)]
@@ -140,5 +140,5 @@ def _shot_starts(clip: Clip, frames: Frames) -> npt.NDArray[np.bool_]:
     """Returns whether each frame starts a shot. A gap between sampled frames counts as a cut, as it may hide one."""
     positions = clip.positions if isinstance(clip, SampledClip) else range(len(frames))
     after_gaps = np.flatnonzero(np.diff(positions) > 1) + 1
-    consecutive_runs = np.split(frames.transpose(0, 2, 3, 1), after_gaps)
-    return np.concatenate([[True, *find_cuts(run)] for run in consecutive_runs])
+    consecutive_runs = np.split(frames, after_gaps)
+    return np.concatenate([[True, *find_cuts(map(interleaved, run))] for run in consecutive_runs])
