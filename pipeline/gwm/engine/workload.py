@@ -98,6 +98,8 @@ def are_few(sources: Iterable[Source]) -> bool:
     for source in sources:
         if source.kind == "image":
             photographs += 1
+        elif source.members.are_images_without(()):
+            photographs += len(source.members)
         elif source.kind == "archive" and source.size_bytes is not None:
             photographs += 1 + source.size_bytes // USUAL_PHOTOGRAPH_BYTES
         elif source.size_bytes is not None:
