@@ -289,7 +289,7 @@ class StoreConfig:
     """The size at which frames and flow are stored."""
 
     height_px: int | None = None
-    """The height of stored frames and flow; null keeps the size at which flow was estimated."""
+    """The height of stored frames and flow; null keeps that at which flow was estimated, or a smaller video's."""
     width_px: int | None = None
 
     def __post_init__(self) -> None:
