@@ -2,6 +2,7 @@
 
 from collections import Counter, defaultdict, deque
 from functools import cache
+from threading import Lock
 from typing import Any
 
 import ray
@@ -11,6 +12,9 @@ NAME = "gwm-shared-state-"
 """Goes before the ID of a Ray job in the name of its actor."""
 MAX_GPU_SAMPLES = 100_000
 """The most samples that wait for the driver, which fetches them only during a job."""
+
+_starting = Lock()
+"""The actor ends with the handle that started it, which the cache could lose if two threads asked at once."""
 
 
 class SharedState:
@@ -71,7 +75,8 @@ class SharedState:
 def shared_state() -> Any:
     """Returns the handle of this Ray job's actor. The driver calls first and so starts it; workers find it by name."""
     context = ray.get_runtime_context()
-    return _actor(context.get_job_id(), context.get_node_id())
+    with _starting:
+        return _actor(context.get_job_id(), context.get_node_id())
 
 
 @cache
