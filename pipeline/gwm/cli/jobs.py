@@ -38,6 +38,7 @@ from gwm.inputs.web import is_signed
 from gwm.io import config_paths, storage
 from gwm.tracking.mlflow_logger import SQLITE
 from gwm.tracking.mlflow_run import EXPERIMENT_ID_VARIABLE, EXPERIMENT_NAME_VARIABLE
+from gwm.tracking.origin import user_name
 from gwm.tracking.registered_model import is_named
 from gwm_model.errors import first_line
 
@@ -212,6 +213,7 @@ def _send(
             metadata={
                 "command": command,
                 "output": without_secrets(config.output),
+                "user": user_name(),
                 "version": version(),
                 "more_work": _more_work(config),
             },

@@ -9,17 +9,14 @@ import numpy as np
 from gwm.common.fingerprint import digest
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import ANY_SIZE, KEY, ShardEntry
-from gwm.resume.missing import JobScope
+from gwm.resume.failed_inputs import is_of_inputs
 from gwm.resume.to_do import JobInputs
 from gwm.tracking.mlflow_run import DatasetUse
 
 
 def inputs_read(inputs: JobInputs, output: Dataset, shards: Iterable[ShardEntry]) -> DatasetUse:
     """Counts a job's files that have results. Their names and sizes give the digest, whichever command read them."""
-    scope = JobScope(output, inputs.spec, prune=False)
-    entries: Iterable[ShardEntry] = chain(shards, output.skipped())
-    if not scope.is_whole_output and scope.has_folder:
-        entries = (entry for entry in entries if not scope.begins_outside(entry))
+    entries = filter(is_of_inputs(output, inputs.spec), chain(shards, output.skipped()))
     num_files = names = sizes = 0
     for keys in _distinct_keys(entries):
         hashes: Any = keys["name"]

@@ -20,7 +20,7 @@ def failed_inputs(output: Dataset, spec: str, shards: Sequence[ShardEntry]) -> d
 
     `shards` are all of the output. The parts of a job count together.
     """
-    is_own = _own_test(output, spec)
+    is_own = is_of_inputs(output, spec)
     tally = _Tally()
     for entry in filter(is_own, chain(shards, output.skipped())):
         tally.add_written(entry)
@@ -32,7 +32,7 @@ def failed_inputs(output: Dataset, spec: str, shards: Sequence[ShardEntry]) -> d
 
 def failures(output: Dataset, spec: str, shards: Sequence[ShardEntry]) -> Iterator[dict[str, str]]:
     """Yields the `source` and the `reason` of each failed image of `spec`, and of each failed unit of a video."""
-    is_own = _own_test(output, spec)
+    is_own = is_of_inputs(output, spec)
     for report in in_order(storage.read_json, output.quarantine_urls()):
         if is_own(quarantine_entry(report)):
             yield {"source": report["source"], "reason": report["reason"]}
@@ -43,7 +43,7 @@ def failures(output: Dataset, spec: str, shards: Sequence[ShardEntry]) -> Iterat
                 yield {"source": row["source"], "reason": row["error"]}
 
 
-def _own_test(output: Dataset, spec: str) -> Callable[[ShardEntry], bool]:
+def is_of_inputs(output: Dataset, spec: str) -> Callable[[ShardEntry], bool]:
     """Returns a test of whether a unit may have inputs of `spec`."""
     scope = JobScope(output, spec, prune=False)
     # The names do not show which inputs are a list's or a single file's. Then the whole output counts.

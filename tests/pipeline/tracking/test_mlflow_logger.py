@@ -205,6 +205,7 @@ def test_a_submitted_job_has_the_user_who_submitted_it(monkeypatch: pytest.Monke
     assert (origin.user_name(), origin.ray_job()) == ("ada", "gwm-prepare-1")
 
 
+@pytest.mark.slow
 def test_a_retraining_has_its_initial_model_as_an_input(
     mlflow_server: str, train_config: TrainConfig, tiny_model: str, tmp_path: Path, without_ray: None
 ) -> None:
