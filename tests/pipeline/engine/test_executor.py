@@ -521,7 +521,7 @@ def test_a_retry_of_a_few_inputs_needs_no_ray(
     output = Dataset.read(config.output, kind="flow")
 
     def is_small(*, retry: bool) -> bool:
-        job: Any = SimpleNamespace(config=replace(config, retry_quarantined=retry), output=output)
+        job: Any = SimpleNamespace(config=replace(config, retry_quarantined=retry), output=output, part=None)
         inputs = to_do.JobInputs(job.config)
         answer = Workload.left_of(job, inputs).is_small()
         assert len(inputs.manifest()) == len([*output.quarantine_urls()]) == 1, "asking changes nothing"
