@@ -47,6 +47,11 @@ def is_running() -> bool:
     return ray is not None and ray.is_initialized()
 
 
+def job_id() -> str:
+    """Returns the ID of this program on the Ray that `is_running`."""
+    return str(sys.modules["ray"].get_runtime_context().get_job_id())
+
+
 def is_worker() -> bool:
     """Whether this process runs a task or an actor of Ray."""
     ray = sys.modules.get("ray")

@@ -5,6 +5,8 @@ import json
 import os
 from typing import Any
 
+from gwm.common import local_ray
+
 
 def user_name() -> str:
     """Returns the user's name on the MLflow server, or else on the machine from which the command was submitted."""
@@ -18,9 +20,7 @@ def user_name() -> str:
 
 def ray_job() -> str:
     """Returns the ID under which `ray job` knows this command. Ray must be running."""
-    import ray
-
-    return str(_submission().get("job_submission_id") or ray.get_runtime_context().get_job_id())
+    return str(_submission().get("job_submission_id") or local_ray.job_id())
 
 
 def _submission() -> dict[str, Any]:
