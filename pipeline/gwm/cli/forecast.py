@@ -157,7 +157,12 @@ class _StageSeconds:
             # The network's workers wait for as long as the other stages are the slower ones.
             with_waiting_s = self.network_s / self._network_busy * (others_s / had_s if had_s else 1.0)
             units_s = max(self.network_s, with_waiting_s) / self._machines["network_workers"]
-            later_s /= max(1, self._machines["cpus"])
+            num_cpus = max(1, self._machines["cpus"])
+            if not self._machines[
+                "gpus"
+            ]:  # all stages share the cores, of which a short rehearsal leaves some idle
+                units_s = max(units_s, (self.network_s + others_s) / num_cpus)
+            later_s /= num_cpus
         else:
             overlap = min(1.0, self._units_wall_s / (self.network_s + had_s))
             units_s = (self.network_s + others_s) * overlap

@@ -86,6 +86,10 @@ def test_the_hours_leave_out_the_start_of_workers_and_cores_follow_the_stages(
     assert plan["cores_per_gpu"] == 4 + 10800 / 900 / 2
     assert (plan["rehearsal"]["cpus"], plan["rehearsal"]["gpus"]) == (16, 2)
 
+    on_cpus = {"machines": {"cpus": 8, "gpus": 0, "network_workers": 8}, "network_busy": 1.0}
+    path.write_text(json.dumps(summary | on_cpus))
+    assert describe(rehearsed)["hours"] == pytest.approx(sum(stages.values()) / 8 * times / 3600, rel=0.01)
+
     (state,) = read_states(rehearsed.output)  # a run that was stopped has no summary of its own
     stopped = replace(state, state="interrupted", progress={**state.progress, "seconds": 3600.0})
     write_state(rehearsed.output, stopped)
