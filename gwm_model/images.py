@@ -78,11 +78,6 @@ def scaled_size(size: tuple[float, float], scale: float, multiple_px: int) -> tu
     return height_px, width_px
 
 
-def interleaved(planes: npt.NDArray[np.uint8]) -> Image:
-    """Converts an image [3, H, W] to [H, W, 3]. NumPy's copy takes ten times as long."""
-    return np.asarray(cv2.merge([*planes]), np.uint8)
-
-
 def resize_image(image: Image, height_px: int, width_px: int) -> Image:
     """Resizes an image [H, W, C]: by area averaging when it shrinks, and bicubically when it grows."""
     if image.shape[:2] == (height_px, width_px):

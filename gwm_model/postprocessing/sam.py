@@ -36,6 +36,7 @@ QUICK_SIDE_PX = 512
 FEATURE_STRIDES_PX = (4, 8, 16)
 """The strides of the image encoder's feature maps. Prompts are embedded on the last one."""
 IMAGES_AT_ONCE = {"cpu": 1, "cuda": 32}
+"""The images in one pass of the encoder. A CPU gains nothing by a batch."""
 PROMPTS_AT_ONCE = {"cpu": 4, "cuda": 64}
 """The decoder copies the image's embedding for each prompt."""
 OBJECTS_ACROSS = 20

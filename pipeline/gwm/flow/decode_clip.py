@@ -15,12 +15,13 @@ from gwm.engine.stage import Stage
 from gwm.flow.plan_clips import context_of, decoded_span
 from gwm.formats.flow_record import ContextFrame
 from gwm.inputs.sandbox import decoding_notes
+from gwm.media.frames import channels_last
 from gwm.media.video import Frames, fitted_size
 from gwm.resume.units import Clip, SampledClip
 from gwm.roi import RegionsOfInterest
 from gwm_model.flow.shots import find_cuts
 from gwm_model.flow.stillness import is_motionless
-from gwm_model.images import encode_pixels, interleaved, resize_image
+from gwm_model.images import encode_pixels, resize_image
 
 CONTEXT_JPEG = (
     cv2.IMWRITE_JPEG_QUALITY,
@@ -95,7 +96,7 @@ class DecodeClip(Stage[Clip, Clip]):
         size = stored_size(clip, self._config)
 
         def encode(index: int) -> ContextFrame:
-            image = resize_image(interleaved(frames[index]), *size)
+            image = resize_image(channels_last(frames[index]), *size)
             return ContextFrame(clip.frame_index[index], encode_pixels(".jpg", image, CONTEXT_JPEG))
 
         clip.background = [encode(index) for index in _indices_in(clip, clip.background_positions)]
@@ -141,4 +142,4 @@ def _shot_starts(clip: Clip, frames: Frames) -> npt.NDArray[np.bool_]:
     positions = clip.positions if isinstance(clip, SampledClip) else range(len(frames))
     after_gaps = np.flatnonzero(np.diff(positions) > 1) + 1
     consecutive_runs = np.split(frames, after_gaps)
-    return np.concatenate([[True, *find_cuts(map(interleaved, run))] for run in consecutive_runs])
+    return np.concatenate([[True, *find_cuts(map(channels_last, run))] for run in consecutive_runs])

@@ -18,8 +18,9 @@ from gwm.formats.flow_record import (
     flow_schema,
 )
 from gwm.formats.manifest import shard_metadata
+from gwm.media.frames import channels_last
 from gwm.resume.units import Clip, ClipFlow, Outcome, SampledClip
-from gwm_model.images import encode_image, interleaved, resize_image
+from gwm_model.images import encode_image, resize_image
 
 
 class WriteFlowShard(LastStage[Clip]):
@@ -52,7 +53,7 @@ def flow_shard(clip: Clip, config: EstimateFlowConfig) -> pa.Table:
     schema = schema.with_metadata(
         {**schema.metadata, **shard_metadata(clip.keys, clip.video_units, clip.versions)}
     )
-    resized = (resize_image(interleaved(frame), flow.height_px, flow.width_px) for frame in frames)
+    resized = (resize_image(channels_last(frame), flow.height_px, flow.width_px) for frame in frames)
     images = [encode_image(frame) for frame in resized]
     sizes = (flow.height_px, flow.width_px, clip.source_height_px, clip.source_width_px)
     columns = [
