@@ -1,7 +1,7 @@
 # syntax=docker/dockerfile:1
 # gwm with Ray, for CPUs or for NVIDIA GPUs:
-#   docker build --file infra/docker/Dockerfile --target cpu --tag gwm:0.3.0-cpu .
-#   docker build --file infra/docker/Dockerfile --target gpu --tag gwm:0.3.0-gpu .
+#   docker build --file infra/docker/Dockerfile --target cpu --tag gwm:0.4.0-cpu .
+#   docker build --file infra/docker/Dockerfile --target gpu --tag gwm:0.4.0-gpu .
 # torch's wheels bring CUDA along, so both start from the same small image; a GPU machine needs NVIDIA's container runtime,
 # and a driver for CUDA 13 (580 or newer).
 # Both hold the pretrained weights (DINOv2, SAM 2, MobileNetV3 and RAFT), so a cluster needs no access to the Hugging Face hub. To leave

@@ -21,7 +21,7 @@ services:
       start_period: 60s
 
   mlflow:
-    image: &image gwm:0.3.0-cpu
+    image: &image gwm:0.4.0-cpu
     command:
       - mlflow
       - server

@@ -36,7 +36,7 @@ spec:
           securityContext: {runAsNonRoot: true, runAsUser: 1000, fsGroup: 1000, seccompProfile: {type: RuntimeDefault}}
           containers:
             - name: ray-head
-              image: gwm:0.3.0-cpu
+              image: gwm:0.4.0-cpu
               resources: {requests: {cpu: "4", memory: 12Gi}, limits: {memory: 12Gi}}
               envFrom:
                 - secretRef: {name: gwm-storage}
@@ -59,7 +59,7 @@ spec:
               - {key: spot, operator: Exists, effect: NoSchedule}
             containers:
               - name: ray-worker
-                image: gwm:0.3.0-cpu
+                image: gwm:0.4.0-cpu
                 env: [{name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "115"}]  # or Ray uses only 30 s of the notice
                 resources: {requests: {cpu: "15", memory: 56Gi}, limits: {cpu: "15", memory: 56Gi}}
                 envFrom:
@@ -87,7 +87,7 @@ spec:
             volumes: [{name: feature-cache, emptyDir: {sizeLimit: 130Gi}}]
             containers:
               - name: ray-worker
-                image: gwm:0.3.0-gpu
+                image: gwm:0.4.0-gpu
                 env: [{name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "115"}]  # or Ray uses only 30 s of the notice
                 # gwm needs eight cores to give a GPU all its workers. A CPU limit would throttle them and the decoders.
                 resources: {requests: {cpu: "11", memory: 44Gi, ephemeral-storage: 130Gi, nvidia.com/gpu: "1"}, limits: {memory: 44Gi, nvidia.com/gpu: "1"}}

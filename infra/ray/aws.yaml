@@ -21,8 +21,8 @@ docker:
   container_name: gwm
   pull_before_run: true
   run_options: ["--shm-size=8g", "--ulimit=nofile=65536:65536"]
-  head_image: ACCOUNT.dkr.ecr.REGION.amazonaws.com/gwm:0.3.0-cpu
-  worker_image: ACCOUNT.dkr.ecr.REGION.amazonaws.com/gwm:0.3.0-gpu
+  head_image: ACCOUNT.dkr.ecr.REGION.amazonaws.com/gwm:0.4.0-cpu
+  worker_image: ACCOUNT.dkr.ecr.REGION.amazonaws.com/gwm:0.4.0-gpu
 
 # The image has all that Ray would install.
 setup_commands: []
@@ -48,7 +48,7 @@ available_node_types:
     resources: {CPU: 16}
     min_workers: 0
     max_workers: 8
-    docker: {worker_image: ACCOUNT.dkr.ecr.REGION.amazonaws.com/gwm:0.3.0-cpu}
+    docker: {worker_image: ACCOUNT.dkr.ecr.REGION.amazonaws.com/gwm:0.4.0-cpu}
     node_config:
       <<: *machine
       InstanceType: m7i.4xlarge
