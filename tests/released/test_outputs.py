@@ -61,15 +61,11 @@ MASKS = [(folder, row) for folder, row in of_command("segment") if (folder.path_
 MODELS = [
     (folder, row)
     for folder, row in of_command("train", "adapt", "distill")
-    if row.advice or row.new_units is not CLOSED
+    if row.advice or row.new_units is not CLOSED or folder.path_of(row) == LATEST / "detector"
 ]
 REFUSED = [(folder, row) for folder, row in ROWS if row.new_units is CLOSED]
 CONTINUED = [(folder, row) for folder, row in ROWS if row.new_units is not CLOSED]
-GROWING = [
-    (folder, row)
-    for folder, row in ROWS
-    if folder.path_of(row) in {LATEST / name for name in ("flow", "masks", "video-masks", "learned")}
-]
+GROWING = [(folder, row) for folder, row in CONTINUED if row.output in ("shared", "loose-flow")]
 
 
 @pytest.fixture
@@ -160,6 +156,12 @@ def assert_similar(old: np.ndarray, new: np.ndarray) -> None:
     assert (
         old != new
     ).sum() <= 0.1 * old.sum()  # CPUs differ in their last digits, and versions in their resizing
+
+
+def test_only_the_outputs_of_ae297cf5_and_later_releases_go_on() -> None:
+    for record in RELEASED.rglob("dataset.json"):
+        is_recent = record.relative_to(RELEASED).parts[0].startswith(("ae297cf5", "ac4ec322"))
+        assert read_record(str(record.parent)).is_closed != is_recent, record
 
 
 def test_a_model_with_a_highest_frame_loss_is_trained_on_with_todays_objective(tmp_path: Path) -> None:
@@ -313,7 +315,7 @@ def test_a_closed_output_is_refused_unchanged_and_the_advice_works(
 ON_S3 = [
     pytest.param(folder, row, "s3", id=f"{folder.stored}/{row.output}-s3", marks=pytest.mark.slow)
     for folder, row in CONTINUED
-    if folder.path_of(row).parent == LATEST
+    if folder.stored.startswith("ae297cf5")
 ]
 ON_DISK = [pytest.param(*case.values, "disk", id=case.id, marks=case.marks) for case in cases(CONTINUED)]
 
@@ -328,12 +330,6 @@ def test_a_rerun_goes_on_and_repeats_nothing(
     assert before.items() <= shard_versions(output).items()
     is_stopped_training = row.command.startswith("train") and row.new_units
     assert len(steps) == (2 if is_stopped_training else 0)
-    whole = LATEST / row.output.removeprefix("killed-")  # the same training without a stop, if one is stored
-    if is_stopped_training and whole.exists():
-        resumed, expected = (
-            [each["loss"] for each in storage.read_json(f"{url}/metrics.json")] for url in (output, whole)
-        )
-        assert resumed == pytest.approx(expected, rel=0.02)
     if storage.is_folder(f"{output}/shards"):
         assert verify(output) == []
     assert run(row.command).summary["units"]["done"] == 0
@@ -343,25 +339,18 @@ def test_a_rerun_goes_on_and_repeats_nothing(
 @pytest.mark.parametrize(("folder", "row"), cases(GROWING, at_least="variant"))
 def test_an_output_grows_by_a_copy_of_an_input_and_by_another_job(row: Row, root: str, run: Run) -> None:
     command, inputs, _, *options = row.command.split()
-    output, name = f"{root}/{row.output}", "sound.mp4" if inputs == "@videos" else "three.jpg"
+    output, name = f"{root}/{row.output}", "6.mp4" if command == "prepare" else "IMG.jpg"
     before, num_rows = shard_versions(output), len(stored_rows(output))
     content = storage.read_bytes(f"{root}/{inputs[1:]}/{name}")
     storage.write_bytes(f"{root}/{inputs[1:]}/copy-{name}", content)
     storage.write_bytes(f"{root}/later/other-{name}", content)
-    units_each = 2 if inputs == "@videos" else 1
-    assert run(row.command).summary["units"]["done"] == units_each
-    own_model = "model=@learned/model" if row.output == "learned" else ""
-    assert (
-        run(f"{command} @later {output} {' '.join(options)} {own_model}").summary["units"]["done"]
-        == units_each
-    )
+    assert run(row.command).summary["units"]["done"] == 1
+    assert run(f"{command} @later {output} {' '.join(options)}").summary["units"]["done"] == 1
 
     assert before.items() < shard_versions(output).items()
-    assert len(stored_rows(output)) == num_rows + 2 * (8 if inputs == "@videos" else 1)
+    assert len(stored_rows(output)) == num_rows + 2 * (3 if command == "prepare" else 1)
     assert verify(output) == []
     if command == "segment":
         masks = stored_masks(output)
-        for source, frame in masks:
-            if source == name:
-                # Both are made by today's method, unlike the stored masks.
-                assert_similar(masks[f"../later/other-{name}", frame], masks[f"copy-{name}", frame])
+        # Both are made by today's method, unlike the stored masks.
+        assert_similar(masks[f"../../later/other-{name}", None], masks[f"copy-{name}", None])

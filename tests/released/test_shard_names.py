@@ -1,4 +1,4 @@
-"""The same command gives a new output the shard names that commit 3b078746 gave it, or its outputs could not go on."""
+"""The same command gives a new output the shard names that it has had since commit 3b078746, or none could go on."""
 
 from pathlib import Path
 

@@ -65,7 +65,7 @@ class Job(Generic[C]):
         """Raises GwmError if the output is not writable or was made with other options, apart from `unknown` ones."""
         check_writable(url := self.output.url)
         if begun := read_record(url):
-            new = parse_record(encode_record(OUTPUTS[self.command], self.values, root), url)
+            new = parse_record(encode_record(OUTPUTS[self.command], self.values, root))
             begun.check_same(new, url, unknown)
 
     def with_weights(self, key: str, sha256: str, in_shards: str | None = None) -> "Job[C]":

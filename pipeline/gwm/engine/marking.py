@@ -58,9 +58,7 @@ class JobMark:
             run=uuid.uuid4().hex, command=command, inputs=inputs, part=config.part if config else None
         )
         self._announced = self._job.outline
-        listed = job_states.recorded_states(self.output)
-        self._older = job_states.older_states(self.output, listed)
-        self._earlier = {job.run: job for job in (*listed, *(job.outline for job in self._older))}
+        self._earlier = {job.run: job for job in job_states.recorded_states(self.output)}
         """The jobs that started before this one, by their runs, as they were then. Only their work can it take over."""
         self._replaced: list[JobState] = []
         """The states of this job's earlier runs, once it has taken their place."""
@@ -96,7 +94,7 @@ class JobMark:
     def _begin(self) -> None:
         if self._config:
             kept_options.record_options(self.output, self._path, self._config)
-        listed = self._list_with_older_states(self._path)
+        listed = job_states.recorded_states(self.output)
         self._write(inputs=self._path, has_begun=True)
         own_runs = [
             job
@@ -127,18 +125,6 @@ class JobMark:
     def _is_own(self, other: Outline) -> bool:
         """Whether a state is of this job or of one of its other parts."""
         return self._has_same_inputs(other) and other.num_parts == self._announced.num_parts
-
-    def _list_with_older_states(self, inputs: str) -> list[Outline]:
-        """Lists the states, after recording those of the progress files, which this job will overwrite.
-
-        Those whose inputs are unknown count as runs with these `inputs`.
-        """
-        listed = job_states.recorded_states(self.output)
-        if not any(job.has_begun for job in listed):
-            for job in self._older:
-                written = job_states.write_state(self.output, replace(job, inputs=job.inputs or inputs))
-                listed.append(written.outline)
-        return listed
 
     def record_unfinished(self, urls: list[str]) -> None:
         """Records the unfinished outputs that the job takes."""

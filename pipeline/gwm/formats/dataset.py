@@ -112,7 +112,7 @@ class Dataset:
         """
         check_writable(url)
         encoded = encode_record(kind, values, root, kept_types, rests_on)
-        found = new = parse_record(encoded, url)
+        found = new = parse_record(encoded)
         if not ownership.create_file(storage.absolute(url), ownership.RECORD, encoded):
             found = read_record(url) or new
         found.check_same(new, url, may_differ)

@@ -191,7 +191,7 @@ def _list_names(output: str) -> list[re.Match[str]]:
 
 
 def read_states(output: str) -> list[JobState]:
-    """Returns the states of an output's jobs, including those that only an older output's progress files have."""
+    """Returns the states of an output's jobs, including those that only a closed output's progress files have."""
     found: dict[str, JobState | None] = {}
     while True:
         files = [name.string for name in _list_names(output)]
@@ -201,14 +201,9 @@ def read_states(output: str) -> list[JobState]:
             break
     overtaken = overtaken_states(files)
     jobs = [job for file in files if (job := found[file]) and file not in overtaken]
-    return [*older_states(output, [job.outline for job in jobs]), *jobs]
-
-
-def older_states(output: str, recorded: Iterable[Outline]) -> list[JobState]:
-    """Returns the states that an output's progress files show, unless any of the `recorded` jobs has begun."""
-    if any(job.has_begun for job in recorded):
-        return []
-    return [JobState(**values) for values in states_from_progress(output)]
+    if any(job.has_begun for job in jobs):
+        return jobs
+    return [*(JobState(**values) for values in states_from_progress(output)), *jobs]
 
 
 def read_all(output: str, files: Iterable[str]) -> list[JobState]:

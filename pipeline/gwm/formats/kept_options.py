@@ -17,7 +17,7 @@ from gwm.io.listing import in_order
 
 FOLDER = f"{receipts.FOLDER}/options"
 FILE_OF_ALL = f"{receipts.FOLDER}/options.json"
-"""The file in which earlier versions kept the options of whichever job ran last."""
+"""The file in which gwm 0.2.0 kept the options of whichever job ran last."""
 COMMANDS = ("prepare", "segment")
 """The commands that have such options."""
 KEPT = frozenset(
@@ -57,16 +57,8 @@ def read_options(output: str, inputs: str) -> Mapping[str, Scalar]:
 
 
 def recorded_options(output: str, inputs: str, left_out: Collection[str]) -> dict[str, Scalar]:
-    """Returns the values that the last run over these inputs had for the kept options that are `left_out`.
-
-    Raises GwmError if the output was made with such an option, and its value is unknown.
-    """
-    recorded = read_options(output, inputs)
-    if not recorded and (record := read_record(output)):
-        first_inputs = inputs_path(record.inputs, record.root)
-        if inputs == first_inputs or not read_options(output, first_inputs):
-            recorded = migrate.kept_options(output, record.values, left_out)
-    return {name: value for name, value in recorded.items() if name in left_out}
+    """Returns the values that the last run over these inputs had for the kept options that are `left_out`."""
+    return {name: value for name, value in read_options(output, inputs).items() if name in left_out}
 
 
 def options_of_all_jobs(output: str) -> list[Mapping[str, Scalar]]:

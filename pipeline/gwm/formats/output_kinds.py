@@ -30,8 +30,6 @@ def check_kind(command: str, output: str) -> None:
     _check_outside_datasets(output)
     if not storage.is_folder(output):
         return
-    if command == "export" and _has_export(output):  # earlier versions also exported into other outputs
-        return
     record = _record_of(output)
     kind = record.kind if record else _kind_without_record(output)
     if kind not in (None, KINDS[command]):
@@ -84,10 +82,6 @@ def _has_checkpoint(record: DatasetRecord, training: str) -> bool:
     return checkpoint is not None
 
 
-def _has_export(output: str) -> bool:
-    return storage.exists(storage.join(output, EXPORT_LIST))
-
-
 def _record_of(output: str) -> DatasetRecord | None:
     with suppress(GwmError):  # a user's own dataset.json matters only to the commands that need this name
         return read_record(output)
@@ -97,7 +91,8 @@ def _record_of(output: str) -> DatasetRecord | None:
 def _kind_without_record(output: str) -> str | None:
     if has_model(output):
         return "model"
-    return _kind_by_command(output) or ("export" if _has_export(output) else None)
+    has_export = storage.exists(storage.join(output, EXPORT_LIST))
+    return _kind_by_command(output) or ("export" if has_export else None)
 
 
 def _kind_by_command(output: str) -> str | None:

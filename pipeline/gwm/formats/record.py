@@ -192,9 +192,9 @@ def encode_record(
     return (json.dumps(content, indent=1, sort_keys=True) + "\n").encode()
 
 
-def parse_record(encoded: bytes, output: str) -> DatasetRecord:
+def parse_record(encoded: bytes) -> DatasetRecord:
     """Parses an output's dataset.json, whichever version of gwm wrote it."""
-    found = migrated(json.loads(encoded), output)
+    found = migrated(json.loads(encoded))
     values = {**found["config"]}
     root = str(found.get("root", ""))
     return DatasetRecord(
@@ -255,15 +255,15 @@ def read_record(output: str) -> DatasetRecord | None:
     """Reads an output's dataset.json. Returns None if there is none, and raises GwmError if it is damaged."""
     url = storage.join(storage.absolute(output), FILE)
     with parsing(url, "if it is a file of yours, move it away or choose another output"):
-        return None if (content := storage.read_if_present(url)) is None else parse_record(content, output)
+        return None if (content := storage.read_if_present(url)) is None else parse_record(content)
 
 
 def update_record(output: str, values: Mapping[str, Scalar], **fields: Scalar) -> None:
     """Rewrites an output's dataset.json, as when its inputs have moved or its training was extended."""
     url = storage.join(storage.absolute(output), FILE)
     stored = storage.read_bytes(url)
-    parse_record(stored, output).check_not_closed(output)
-    content = migrated(json.loads(stored), output) | {"config": {**values}, **fields}
+    parse_record(stored).check_not_closed(output)
+    content = migrated(json.loads(stored)) | {"config": {**values}, **fields}
     content["fingerprint"] = digest(_without(values, INPUTS if content.get("root") else ()))
     ownership.write_bytes(
         url, (json.dumps(content, indent=1, sort_keys=True) + "\n").encode(), ownership.proven

@@ -30,15 +30,12 @@ from gwm.io.listing import in_order
 
 STUDENTS, TRACKS, CLIPS = "students", "tracks", "events"
 OVERLAYS = "overlays"
-NOTES = f"{STUDENTS}/progress"
-"""The folder of progress files that a killed run of an earlier version may have left."""
 PAGES = "report"
 PAGE = re.compile(rf"{PAGES}/(\d+|days|doubts|samples)\.html")
 HASHED_FOLDERS = (OVERLAYS, TRACKS, CLIPS)
 HASHED = re.compile(r"([0-9a-f]{16})(-[-\w]+(\.\w+)?|\.npz)")
 PATHS = re.compile(
-    rf"{NOTES}/[-\w]+|{STUDENTS}/[-\w]+\.(json|safetensors)|({'|'.join(HASHED_FOLDERS)})/{HASHED.pattern}"
-    rf"|{PAGE.pattern}"
+    rf"{STUDENTS}/[-\w]+\.(json|safetensors)|({'|'.join(HASHED_FOLDERS)})/{HASHED.pattern}|{PAGE.pattern}"
 )
 SIDE_FILES = ownership.Layout(
     files=(ownership.RECORD,),

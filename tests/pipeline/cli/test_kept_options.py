@@ -1,6 +1,5 @@
 """An option that a rerun leaves out keeps the value of the last run over the same inputs."""
 
-import shutil
 from pathlib import Path
 from typing import Any
 
@@ -9,15 +8,11 @@ import pytest
 
 from gwm.cli.command_line import left_out, read_command_line, read_config
 from gwm.cli.main import main
-from gwm.common.errors import GwmError
 from gwm.common.fingerprint import flatten
 from gwm.common.load_config import as_yaml
-from gwm.config import TracksConfig
 from gwm.engine.marking import JobMark
-from gwm.extras.recordings.tracks.files import videos_with_masks
 from gwm.formats.dataset import Dataset
 from gwm.formats.kept_options import kept_values
-from gwm.inputs.sources import find_videos
 from tests.helpers.released import RELEASED, restore, restore_latest
 
 pytestmark = pytest.mark.usefixtures("without_ray")
@@ -143,33 +138,3 @@ def test_a_submitted_config_leaves_out_what_the_user_has(tmp_path: Path) -> None
     )
     config = read_command_line("segment", "job.yaml", [])
     assert (config.tracks.num_objects, config.cutouts) == (2, False)
-
-
-def test_a_rerun_keeps_the_frame_budget_that_the_last_release_asks_for_once(
-    tmp_path: Path, capsys: Any
-) -> None:
-    restore_latest(tmp_path, ["sampled-flow"])
-    words = ["prepare", "scenes", "sampled-flow", "estimate_flow.estimator=dis", "estimate_flow.gaps=1"]
-    words += ["decode.short_side_px=null", "tracking.uri=none"]
-    shards = Dataset(url="sampled-flow").entries()
-    assert main(words) == 1
-    assert "give max_frames once more" in capsys.readouterr().err
-    assert [
-        main([*words, "max_frames=8"]),
-        main(words),
-        main([*words, "max_frames=2", "decode.stride=3"]),
-    ] == [0, 0, 1]
-    assert read_command_line("prepare", None, words[1:]).max_frames == 8
-    assert Dataset(url="sampled-flow").entries() == shards
-
-
-def test_the_last_release_keeps_its_cutouts_and_asks_for_its_options_of_tracking(tmp_path: Path) -> None:
-    restore_latest(tmp_path, ["masks", "tracks"])
-    assert read_command_line("segment", None, ["photos", "masks"]).cutouts
-    words = ["videos/sound.mp4", "tracks", "write_objects=true"]
-    assert read_command_line("segment", None, words).tracks == TracksConfig()
-    (video,) = videos_with_masks(Dataset.read("tracks", kind="masks"), find_videos(words[0]))
-    shutil.move(video.done_url(TracksConfig()), video.done_url(TracksConfig(num_objects=2)))
-    with pytest.raises(GwmError, match="give them once more"):
-        read_command_line("segment", None, words)
-    assert read_command_line("segment", None, [*words, "tracks.num_objects=null"]).tracks == TracksConfig()

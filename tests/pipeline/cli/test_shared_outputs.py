@@ -334,31 +334,11 @@ def released(project: Project, monkeypatch: pytest.MonkeyPatch) -> Callable[[str
     return copy
 
 
-@pytest.mark.parametrize(
-    ("name", "is_finished", "jobs", "num_videos"),
-    [
-        ("finished", True, ["a"], 5),
-        ("killed", False, ["a"], 5),
-        ("killed", False, ["b", "a"], 7),
-        ("shared", False, ["b"], 7),
-        ("parts", True, ["a part=1/2"], 5),
-        ("killed-part", False, ["a part=1/2"], 5),
-        ("killed-part", False, ["a part=2/2", "a part=1/2"], 5),
-        ("killed-part", False, ["a"], 5),
-    ],
-)
-def test_released_outputs_keep_their_state_and_resume(
-    released: Callable[[str], Project], name: str, is_finished: bool, jobs: list[str], num_videos: int
-) -> None:
+@pytest.mark.parametrize("name", ["finished", "killed", "shared", "parts", "killed-part"])
+def test_closed_outputs_keep_their_state(released: Callable[[str], Project], name: str) -> None:
     project = released(name)
-    shards = {shard: shard.stat().st_mtime_ns for shard in Path(project.flow, "shards").iterdir()}
-    assert project.prepare("mistyped") == 1
-    assert (not project.refusal()) == is_finished
-    for number, job in enumerate(jobs, 1):
-        assert project.prepare(*job.split(" ")) == 0
-        assert (not project.refusal()) == (number == len(jobs))
-    assert len({entry.source for entry in Dataset(url=project.flow).table()}) == num_videos
-    assert shards == {shard: shard.stat().st_mtime_ns for shard in shards}
+    assert project.prepare("a") == 1
+    assert (not project.refusal()) == (name in ("finished", "parts"))
 
 
 @pytest.mark.usefixtures("released")

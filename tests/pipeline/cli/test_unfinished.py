@@ -20,6 +20,7 @@ from gwm.cli import unfinished
 from gwm.cli.main import main
 from gwm.engine import liveness, progress
 from gwm.formats.job_states import read_progress, read_states, write_state
+from gwm.formats.migrate import FORMAT_VERSION
 from tests.helpers.advice import options_of
 from tests.helpers.paths import TESTS
 from tests.helpers.released import restore_latest
@@ -165,6 +166,8 @@ def stopped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     restore_latest(tmp_path, ["photos", "videos", "flow", "masks", "tiny-model"])
     monkeypatch.chdir(tmp_path)
     for output in ("flow", "masks"):
+        record = Path(output, "dataset.json")  # it is opened, so that a rerun could finish it
+        record.write_text(json.dumps(json.loads(record.read_text()) | {"schema_version": FORMAT_VERSION}))
         (job,) = read_states(output)
         write_state(output, replace(job, state="interrupted"))
     shutil.copytree("photos", "truth/images")

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from gwm.cli.status import output_status
-from gwm.config import PrepareConfig, SegmentConfig
+from gwm.config import SegmentConfig
 from gwm.engine import liveness
 from gwm.engine.marking import JobMark, mark_of, marked
 from gwm.formats.migrate import FORMAT_VERSION
@@ -59,10 +59,10 @@ def interrupt(images: str, part: str | None = None) -> None:
         raise KeyboardInterrupt
 
 
-def mark_for(inputs: str, part: str | None, output: str = "masks", command: str = "segment") -> JobMark:
-    if command == "prepare":
-        return JobMark(command, output, PrepareConfig(videos=inputs, output=output, part=part))
-    return JobMark(command, output, SegmentConfig(images=inputs, output=output, model="builtin", part=part))
+def mark_for(inputs: str, part: str | None) -> JobMark:
+    return JobMark(
+        "segment", "masks", SegmentConfig(images=inputs, output="masks", model="builtin", part=part)
+    )
 
 
 def states(output: str = "masks") -> list[str]:
@@ -120,33 +120,20 @@ def test_a_job_that_went_on_meanwhile_keeps_all_its_parts() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "before", "jobs"),
+    ("name", "expected"),
     [
-        ("flow", ["finished"], [("videos", None)]),
-        ("killed-flow", ["interrupted"], [("videos", None)]),
-        ("killed-flow", ["interrupted"], [("videos", "1/2"), ("videos", "2/2")]),
-        ("killed-flow", ["interrupted"], [("videos/*", None)]),
-        ("shared", ["finished", "finished"], [("days/day2", None)]),
-        ("parts", ["finished", "interrupted", "not started"], [("videos", "3/3"), ("videos", "1/3")]),
-        ("parts", ["finished", "interrupted", "not started"], [("videos", None)]),
+        ("flow", ["finished"]),
+        ("killed-flow", ["interrupted"]),
+        ("shared", ["finished", "finished"]),
+        ("parts", ["finished", "interrupted", "not started"]),
     ],
 )
-def test_the_states_of_the_last_release_keep_their_meaning(
-    name: str,
-    before: list[str],
-    jobs: list[tuple[str, str | None]],
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
+def test_the_states_of_a_closed_output_keep_their_meaning(
+    name: str, expected: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("gwm.cli.status.may_be_alive", lambda _: False)
-    restore_latest(tmp_path, ["videos", "days", name])
-    assert states(name) == before
-    for number, (inputs, part) in enumerate(jobs, 1):
-        mark = mark_for(inputs, part, name, "segment" if name == "shared" else "prepare")
-        mark.begin()
-        mark.finish()
-        assert (set(states(name)) == {"finished"}) == (number == len(jobs))
-    assert len(states(name)) == max(2 if name == "shared" else 1, int((part or "1")[-1]))
+    restore_latest(tmp_path, [name])
+    assert states(name) == expected
 
 
 def one_after_another(parts: list[str]) -> None:

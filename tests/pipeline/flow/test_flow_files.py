@@ -1,6 +1,5 @@
 """Flow that other tools made: Middlebury's .flo and KITTI's PNG, alone and as a dataset to train from."""
 
-import json
 import re
 import shutil
 import struct
@@ -27,7 +26,6 @@ from gwm.formats.dataset import Dataset
 from gwm.formats.flow_reader import FrameReader, open_flow_dataset
 from gwm.formats.flow_record import decode_flow
 from gwm.resume.verify import OURS
-from tests.helpers.paths import TESTS
 
 
 def on_the_grid(seed: int = 0, height_px: int = 6, width_px: int = 9) -> np.ndarray:
@@ -192,7 +190,7 @@ def test_a_rerun_reads_the_clips_of_changed_files_again(
 
     (stamp,) = Path(config.output).glob("ledger/checked-flow-files/*")
     assert OURS.fullmatch(str(stamp.relative_to(config.output)))
-    stamp.unlink()  # as in an output of an earlier version
+    stamp.unlink()
     (files / "bear/00003.flo").unlink()
     assert describe(config)["inputs"]["left"] == 0
     assert run()[:2] == (0, 0)
@@ -228,25 +226,3 @@ def test_an_export_of_some_frames_is_read_back_whole(make_video, tmp_path, capfd
         return [{column: row[column] for column in row if "flow_" in column} for row in rows]
 
     assert flows("again") == flows("flow")
-
-
-@pytest.mark.usefixtures("without_ray")
-def test_an_output_of_an_earlier_version_stays_until_its_files_change(tmp_path, monkeypatch, capfd):
-    """Commit 557ec1a1 wrote it, without stamps of the files, and with the frames' numbers as their times."""
-    shutil.copytree(TESTS / "released/557ec1a1/flow-files", tmp_path, dirs_exist_ok=True)
-    monkeypatch.chdir(tmp_path)
-
-    def num_done() -> int:
-        options = (
-            "estimate_flow.files=files",
-            "estimate_flow.gaps=[1]",
-            "frames=true",
-            "skip_motionless=false",
-        )
-        assert main(["prepare", "frames", "flow", *options, "tracking.uri=none"]) == 0
-        return json.loads(capfd.readouterr().out.splitlines()[-1])["units"]["done"]
-
-    assert num_done() == 0
-    Path("files/walk/00000.flo").write_bytes(encode_flo(read_flow_file("files/walk/00000.flo") * 1.125))
-    assert num_done() == 1
-    assert (FrameReader(open_flow_dataset("flow")).read(0).flow[0, 0] == 1.125).all()

@@ -1,4 +1,4 @@
-"""Which earlier outputs go on, and what a closed one tells its user. tests/released has the stored outputs."""
+"""What a closed output tells its user. tests/released has the stored outputs."""
 
 import json
 import shutil
@@ -29,36 +29,8 @@ def rewritten(
     return str(file.parent)
 
 
-@pytest.mark.parametrize(
-    ("name", "without", "options", "is_closed"),
-    [
-        ("masks", "names_apart", {}, False),
-        ("masks", "names_apart", {"images": "photos.csv"}, True),
-        ("shared", "names_apart", {}, True),
-        ("model", "frame_shape", {}, False),
-        ("model", "frame_shape", {"segmenter.num_masks": 4}, True),
-        ("model", "frame_shape", {"initial_model_sha256": "0"}, True),
-        ("paper", "frame_shape", {}, True),
-        ("flow", "keyframes", {}, True),
-    ],
-)
-def test_an_output_without_a_flag_goes_on_only_if_that_makes_no_difference(
-    name: str, without: str, options: dict[str, Any], is_closed: bool, tmp_path: Path
-) -> None:
-    assert (
-        read_record(rewritten(LATEST / name, tmp_path, without=without, options=options)).is_closed
-        == is_closed
-    )
-
-
-def test_masks_that_go_on_stay_open_when_another_job_joins(tmp_path: Path) -> None:
-    output = rewritten(LATEST / "masks", tmp_path, without="names_apart")
-    update_record(output, read_record(output).values, shared=True)
-    assert not read_record(output).is_closed
-
-
 def test_a_closed_record_is_never_rewritten(tmp_path: Path) -> None:
-    output = rewritten(LATEST / "flow", tmp_path, without="keyframes")
+    output = rewritten(LATEST / "flow", tmp_path)
     with pytest.raises(GwmError, match="cannot be continued"):
         update_record(output, {})
     with pytest.raises(GwmError, match="cannot be continued"):
@@ -68,11 +40,6 @@ def test_a_closed_record_is_never_rewritten(tmp_path: Path) -> None:
 def test_an_output_of_a_later_version_is_refused(tmp_path: Path) -> None:
     with pytest.raises(GwmError, match="made by a later gwm: upgrade gwm"):
         check_kind("prepare", rewritten(LATEST / "flow", tmp_path, schema_version=migrate.FORMAT_VERSION + 1))
-
-
-def test_of_the_replaced_head_only_unfinished_trainings_are_closed() -> None:
-    names = ("model", "killed-model", "paper", "killed-paper", "learned/model")
-    assert [name for name in names if read_record(str(LATEST / name)).is_closed] == ["killed-model"]
 
 
 @pytest.mark.parametrize("fault", ["no checkpoint", "no backbone"])
@@ -109,7 +76,7 @@ def test_a_closed_output_that_is_unfinished_advises_no_rerun(
     tmp_path: Path, capsys: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("gwm.cli.unfinished.SILENT_AFTER_S", 0)
-    output = rewritten(LATEST / "killed-masks", tmp_path, without="keys")
+    output = rewritten(LATEST / "killed-masks", tmp_path)
     assert main(["export", output, str(tmp_path / "png"), "format=png"]) == 1
     advice = "finish it with the gwm that began it, or use what exists with allow_unfinished=true."
     assert f"was interrupted: {advice}" in capsys.readouterr().err

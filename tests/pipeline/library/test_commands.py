@@ -164,7 +164,7 @@ def test_a_wrong_list_is_refused_and_leaves_nothing(
     ],
 )
 def test_an_output_knows_its_inputs_in_any_working_folder(typed: str, root: str, found: str) -> None:
-    assert parse_record(encode_record("masks", {"images": typed}, root), "masks").inputs == found
+    assert parse_record(encode_record("masks", {"images": typed}, root)).inputs == found
 
 
 @contextmanager
