@@ -255,7 +255,7 @@ def train_detector(
 
 def example_share(detector: CompactDetector, sample: LabelledSample) -> float:
     """Returns the share of the training crops that show examples. It grows with their area."""
-    least = SAMPLING.example_share_with_classes if detector.separates_classes else SAMPLING.example_share
+    least = SAMPLING.example_share_with_classes if detector.classes else SAMPLING.example_share
     return 1 - (1 - least) / _growth_by_examples(detector, sample)
 
 

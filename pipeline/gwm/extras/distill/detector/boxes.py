@@ -66,7 +66,7 @@ def as_maps(cells: Cells) -> Float[Tensor, "B 9 h w"]:
 
 
 def torchvision_nms(boxes: Float[Tensor, "N 4"], confidences: Tensor, iou: float) -> Tensor:
-    """Suppresses boxes with the operator that ONNX graphs and ResNet detectors use."""
+    """Suppresses boxes with the operator that ONNX graphs use."""
     from torchvision.ops import nms
 
     return torch.as_tensor(nms(boxes, confidences, iou))

@@ -37,7 +37,7 @@ class _Boxes(nn.Module):
         self.ids = nn.Buffer(torch.tensor([category.id for category in detector.classes]))
         self._pyramid = detector.pyramid
         self._threshold = detector.threshold
-        self._separates_classes = detector.separates_classes
+        self._separates_classes = bool(detector.classes)
 
     def forward(self, pixels: Float[Tensor, "1 3 H W"], input_xy: Tensor, image_xy: Tensor) -> list[Tensor]:
         levels = [as_maps(self.network(level))[0] for level in levels_of(pixels, self._pyramid.num_levels)]
@@ -77,8 +77,7 @@ def export_compact_onnx(detector: CompactDetector) -> bytes:
     for node in program.model.graph.all_nodes():
         node.metadata_props.clear()  # stack traces, with the paths of this machine
     network = program.model_proto
-    resizer = CompactPredictor(detector=detector, network=detector.network).downscaler
-    resizing = resizing_graph(resizer, network.ir_version)
+    resizing = resizing_graph(detector.pyramid.side_px, network.ir_version)
     resizing = onnx.compose.add_prefix(resizing, "resizing/", rename_inputs=False)
     model = onnx.compose.merge_models(resizing, network, [(f"resizing/{name}", name) for name in inputs])
     if detector.classes:

@@ -5,8 +5,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from gwm.extras.distill.detector.recipes import COMPACT_KEY, RECIPES, RESNET, Recipe, rests_on_of
-from gwm.extras.distill.detector.scale import Pyramid
+from gwm.extras.distill.detector.recipes import COMPACT_KEY, RECIPES, RESNET, rests_on_of
+from gwm.extras.distill.detector.scale import BilinearResizer, Pyramid
 from gwm_model.models.interface import Capabilities
 from gwm_model.stills import Downscaler
 
@@ -23,16 +23,16 @@ def capabilities(description: Mapping[str, Any]) -> Capabilities:
         exporters["onnx_network"] = "gwm.extras.distill.detector.export:onnx_network_file"
     return Capabilities(
         name="a compact detector",
-        own_downscaler=partial(_downscaler, recipe, Pyramid(**settings["pyramid"])),
-        describes_objects=recipe.describes_objects,
+        own_downscaler=partial(_downscaler, Pyramid(**settings["pyramid"])),
+        describes_objects=True,
         exporters=exporters,
         rests_on=rests_on_of(description, recipe),
         advice_if_unfamiliar="run gwm distill on inputs that include such images, or use the teacher for them",
     )
 
 
-def _downscaler(recipe: Recipe, pyramid: Pyramid, zoom: float) -> Downscaler:
-    return recipe.resizer(pyramid.zoomed(zoom).side_px)
+def _downscaler(pyramid: Pyramid, zoom: float) -> Downscaler:
+    return BilinearResizer(pyramid.zoomed(zoom).side_px)
 
 
 def load(folder: Path) -> "Predictor":

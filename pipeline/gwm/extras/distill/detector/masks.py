@@ -7,14 +7,7 @@ import numpy as np
 import torch
 from jaxtyping import Float
 
-from gwm.extras.distill.detector.boxes import (
-    BOX_MAPS,
-    MASK_MAPS,
-    detect,
-    in_image,
-    opencv_nms,
-    torchvision_nms,
-)
+from gwm.extras.distill.detector.boxes import BOX_MAPS, MASK_MAPS, detect, in_image, opencv_nms
 from gwm.extras.distill.detector.scale import Pyramid
 from gwm.extras.distill.detector.votes import Candidate, Votes
 from gwm_model.config import MIN_CONFIDENCE
@@ -23,7 +16,7 @@ from gwm_model.detector.objects import MAX_OBJECTS, Box, Category, Instance
 from gwm_model.postprocessing.components import around
 
 AREA_COST = 0.01
-"""The `Votes.area_cost` where classes are separated. Of two objects with the same centre, the smaller then lies in
+"""The `Votes.area_cost` of a detector with classes. Of two objects with one centre, the smaller then lies in
 front."""
 
 
@@ -40,9 +33,6 @@ class CompactOutput:
     embedding: Float[np.ndarray, " E"]
     is_unfamiliar: bool
     """Whether the image is unlike all that the detector was trained on."""
-    separates_classes: bool = False
-    decodes_quickly: bool = False
-    """As in `Recipe`. The two ways of decoding give slightly different objects."""
 
     def decode(self, request: DecodingRequest) -> list[Instance]:
         """Returns the image's objects, the most confident first. No pixel belongs to two of them."""
@@ -52,13 +42,10 @@ class CompactOutput:
             input_px=self.input_px,
             size_px=request.size_px,
             within=request.within,
-            area_cost=AREA_COST if self.separates_classes else 0.0,
-        )
-        masks = (
-            votes.masks_by_cells(candidates) if self.decodes_quickly else votes.masks_by_pixels(candidates)
+            area_cost=AREA_COST if self.classes else 0.0,
         )
         instances = []
-        for candidate, in_box in zip(candidates, masks, strict=True):
+        for candidate, in_box in zip(candidates, votes.masks(candidates), strict=True):
             rows, columns = around(in_box)
             mask = in_box[rows, columns]
             if candidate.confidence >= request.min_confidence and mask.size:
@@ -83,8 +70,8 @@ class CompactOutput:
             self.pyramid,
             self.threshold,
             lowest,
-            separates_classes=self.separates_classes,
-            nms=opencv_nms if self.decodes_quickly else torchvision_nms,
+            separates_classes=bool(self.classes),
+            nms=opencv_nms,
         )
         boxes = in_image(found.boxes, torch.tensor(self.input_px[::-1]), torch.tensor(request.size_px[::-1]))
         columns = found.confidences.tolist(), found.class_indices.tolist(), found.levels.tolist()

@@ -51,11 +51,6 @@ class CompactDetector:
     def __post_init__(self) -> None:
         require(0 < self.threshold < 1, "the threshold must lie between 0 and 1")
 
-    @property
-    def separates_classes(self) -> bool:
-        """Whether it keeps overlapping boxes that are of different classes."""
-        return bool(self.classes) and self.network.recipe.separates_classes
-
     def save_pretrained(self, folder: Path | str) -> None:
         """Writes the weights and their description into an existing folder."""
         tensors = self.network.state_dict()

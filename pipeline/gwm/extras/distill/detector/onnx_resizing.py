@@ -1,60 +1,18 @@
-"""`AreaResizer` and `BilinearResizer` as ONNX graphs that give exactly the same pixels.
+"""`BilinearResizer` as an ONNX graph that gives exactly the same pixels.
 
-ONNX's own `Resize` rounds some pixels differently, and in a crowd that changes which boxes are suppressed. Pillow and
-OpenCV both resize one side after the other, with weights that are fixed-point numbers. Their sums are exact in float64
-for Pillow, and in float32 for OpenCV.
+ONNX's own `Resize` rounds some pixels differently, and in a crowd that changes which boxes are suppressed. OpenCV
+resizes one side after the other, with weights that are fixed-point numbers, so that its sums are exact in float32.
 """
 
 import onnx.inliner
 import onnx.parser
 
-from gwm.extras.distill.detector.scale import MAX_ENLARGEMENT, MAX_SAMPLES, MULTIPLE_PX, AreaResizer
+from gwm.extras.distill.detector.scale import MAX_ENLARGEMENT, MAX_SAMPLES, MULTIPLE_PX
 from gwm_model.export import OPSET
-from gwm_model.stills import Downscaler
 
-FIXED_POINT_UNIT = 2**22
-"""Pillow rounds each weight to a whole number of parts, of which this many make 1."""
 BILINEAR_UNIT = 256
-"""The same for OpenCV's INTER_LINEAR_EXACT."""
+"""OpenCV's INTER_LINEAR_EXACT rounds each weight to a whole number of parts, of which this many make 1."""
 
-BILINEAR_RESIZE = f"""
-    min_samples = Constant <value = double {{1}}> ()
-    max_samples = Constant <value = double {{{MAX_SAMPLES}}}> ()
-    shrinkage = Div (sides, input_sides)
-    least_shrinkage = ReduceMin <keepdims = 0> (shrinkage)
-    fitting_samples = Floor (least_shrinkage)
-    samples = Clip (fitting_samples, min_samples, max_samples)
-    sampled_height = Mul (input_height, samples)
-    sampled_width = Mul (input_width, samples)
-
-    # Rows of matrices are cheap to gather, and matrices to transpose.
-    rows = Flatten (image)
-    sampled_rows = gwm.InterpolateRows (rows, height, sampled_height)
-    turned_rows = Transpose (sampled_rows)
-    columns = gwm.Regroup (turned_rows, width)
-    sampled_columns = gwm.InterpolateRows (columns, width, sampled_width)
-    whole_columns = gwm.RoundHalfUp (sampled_columns)
-    input_columns = gwm.AverageRows (whole_columns, samples)
-    rows_of_planes = Transpose (input_columns)
-    means = gwm.AverageRows (rows_of_planes, samples)
-    whole_means = gwm.RoundHalfUp (means)
-
-    batch_and_channels = Constant <value = int64[2] {{1, 3}}> ()
-    input_hw = Cast <to = 7> (input_sides)
-    input_shape = Concat <axis = 0> (batch_and_channels, input_hw)
-    pixels = Reshape (whole_means, input_shape)
-"""
-AREA_RESIZE = """
-    columns = Transpose <perm = [1, 0, 2]> (image)
-    input_columns = gwm.ResizeRows (columns, width, input_width)
-    rows = Transpose <perm = [1, 0, 2]> (input_columns)
-    input_rows = gwm.ResizeRows (rows, height, input_height)
-
-    batch_axis = Constant <value = int64[1] {0}> ()
-    planes = Transpose <perm = [2, 0, 1]> (input_rows)
-    batch = Unsqueeze (planes, batch_axis)
-    pixels = Cast <to = 1> (batch)
-"""
 RESIZING = """
 <ir_version: {ir_version}, opset_import: ["" : {opset}, "gwm" : 1]>
 resizing (uint8[height, width, 3] image) => (float[1, 3, ?, ?] pixels, float[2] input_xy, float[2] image_xy)
@@ -78,61 +36,37 @@ resizing (uint8[height, width, 3] image) => (float[1, 3, ?, ?] pixels, float[2] 
     width = Gather (sides, second)
     input_height = Gather (input_sides, first)
     input_width = Gather (input_sides, second)
-{resize}
+
+    min_samples = Constant <value = double {{1}}> ()
+    max_samples = Constant <value = double {{{max_samples}}}> ()
+    shrinkage = Div (sides, input_sides)
+    least_shrinkage = ReduceMin <keepdims = 0> (shrinkage)
+    fitting_samples = Floor (least_shrinkage)
+    samples = Clip (fitting_samples, min_samples, max_samples)
+    sampled_height = Mul (input_height, samples)
+    sampled_width = Mul (input_width, samples)
+
+    # Rows of matrices are cheap to gather, and matrices to transpose.
+    rows = Flatten (image)
+    sampled_rows = gwm.InterpolateRows (rows, height, sampled_height)
+    turned_rows = Transpose (sampled_rows)
+    columns = gwm.Regroup (turned_rows, width)
+    sampled_columns = gwm.InterpolateRows (columns, width, sampled_width)
+    whole_columns = gwm.RoundHalfUp (sampled_columns)
+    input_columns = gwm.AverageRows (whole_columns, samples)
+    rows_of_planes = Transpose (input_columns)
+    means = gwm.AverageRows (rows_of_planes, samples)
+    whole_means = gwm.RoundHalfUp (means)
+
+    batch_and_channels = Constant <value = int64[2] {{1, 3}}> ()
+    input_hw = Cast <to = 7> (input_sides)
+    input_shape = Concat <axis = 0> (batch_and_channels, input_hw)
+    pixels = Reshape (whole_means, input_shape)
+
     input_wh = Gather (input_sides, swapped)
     input_xy = Cast <to = 1> (input_wh)
     image_wh = Gather (image_hw, swapped)
     image_xy = Cast <to = 1> (image_wh)
-}}
-
-<domain: "gwm", opset_import: ["" : {opset}]>
-ResizeRows (rows, length, new_length) => (new_rows)
-{{
-    zero = Constant <value = double {{0}}> ()
-    half = Constant <value = double {{0.5}}> ()
-    one = Constant <value = double {{1}}> ()
-    unit = Constant <value = double {{{fixed_point_unit}}}> ()
-    tap_axis = Constant <value = int64[1] {{1}}> ()
-    flat_shape = Constant <value = int64[2] {{0, -1}}> ()
-    rgb_shape = Constant <value = int64[3] {{0, -1, 3}}> ()
-
-    scale = Div (length, new_length)
-    radius = Max (scale, one)
-    centre_list = Range (half, new_length, one)
-    new_centres = Unsqueeze (centre_list, tap_axis)
-    centres = Mul (new_centres, scale)
-    starts = Sub (centres, radius)
-    raised_starts = Add (starts, half)
-    whole_starts = Floor (raised_starts)
-    first_taps = Max (whole_starts, zero)
-    diameter = Add (radius, radius)
-    tap_offsets = Range (zero, diameter, one)
-    taps = Add (first_taps, tap_offsets)
-
-    tap_centres = Add (taps, half)
-    offsets = Sub (tap_centres, centres)
-    distances = Abs (offsets)
-    nearness = Sub (radius, distances)
-    triangle = Max (nearness, zero)
-    is_inside = Less (taps, length)
-    raw_weights = Where (is_inside, triangle, zero)
-    totals = ReduceSum (raw_weights, tap_axis)
-    shares = Div (raw_weights, totals)
-    scaled_shares = Mul (shares, unit)
-    raised_shares = Add (scaled_shares, half)
-    whole_shares = Floor (raised_shares)
-    rounded_shares = Div (whole_shares, unit)
-    weights = Unsqueeze (rounded_shares, tap_axis)
-
-    inner_taps = Where (is_inside, taps, zero)
-    indices = Cast <to = 7> (inner_taps)
-    flat_rows = Reshape (rows, flat_shape)
-    gathered = Gather (flat_rows, indices)
-    values = Cast <to = 11> (gathered)
-    means = MatMul (weights, values)
-    raised_means = Add (means, half)
-    rounded_means = Cast <to = 2> (raised_means)
-    new_rows = Reshape (rounded_means, rgb_shape)
 }}
 
 <domain: "gwm", opset_import: ["" : {opset}, "gwm" : 1]>
@@ -210,16 +144,15 @@ RoundHalfUp (values) => (rounded)
 """
 
 
-def resizing_graph(resizer: Downscaler, ir_version: int) -> onnx.ModelProto:
+def resizing_graph(side_px: int, ir_version: int) -> onnx.ModelProto:
     """Returns the graph from an image to the network's input, and the width and height of that and of the image."""
     text = RESIZING.format(
         ir_version=ir_version,
         opset=OPSET,
-        resize=AREA_RESIZE if isinstance(resizer, AreaResizer) else BILINEAR_RESIZE,
-        side_px=resizer.side_px,
+        side_px=side_px,
         max_zoom=MAX_ENLARGEMENT,
         step_px=MULTIPLE_PX,
-        fixed_point_unit=FIXED_POINT_UNIT,
+        max_samples=MAX_SAMPLES,
         bilinear_unit=BILINEAR_UNIT,
     )
     model = onnx.inliner.inline_local_functions(onnx.parser.parse_model(text))

@@ -18,7 +18,7 @@ from gwm.extras.distill.detector.familiarity import judged_within_regions
 from gwm.extras.distill.detector.masks import CompactOutput
 from gwm.extras.distill.detector.model import CompactDetector
 from gwm.extras.distill.detector.network import STRIDE_PX, Cells, CompactNetwork
-from gwm.extras.distill.detector.scale import MULTIPLE_PX, Pyramid
+from gwm.extras.distill.detector.scale import MULTIPLE_PX, BilinearResizer, Pyramid
 from gwm_model.config import MIN_CONFIDENCE
 from gwm_model.cores import on_device, survive_fork
 from gwm_model.detector.interface import DecodingRequest, DetectorOutput
@@ -83,7 +83,7 @@ class CompactPredictor(Predictor):
     @property
     def downscaler(self) -> Downscaler:
         """Resizes images to the network's input."""
-        return self.network.recipe.resizer(self.pyramid.side_px)
+        return BilinearResizer(self.pyramid.side_px)
 
     def predict(
         self,
@@ -151,8 +151,6 @@ class CompactPredictor(Predictor):
                 classes=self.detector.classes,
                 embedding=embedding.numpy(),
                 is_unfamiliar=self._is_unfamiliar(embedding),
-                separates_classes=self.detector.separates_classes,
-                decodes_quickly=self.network.recipe.decodes_quickly,
             )
             for index, embedding in enumerate(embeddings[0])
         ]

@@ -1,17 +1,14 @@
-"""The two recipes of a compact detector: its network, and how that is run and decoded.
+"""The two recipes of a compact detector: its network, with its tuned values.
 
-Only LIGHT is trained. RESNET is kept so that the detectors of earlier versions find the same objects as before.
-This module needs no torch.
+Only LIGHT is trained. RESNET loads the detectors that earlier versions have stored. This module needs no torch.
 """
 
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from gwm.extras.distill.detector.scale import AreaResizer, BilinearResizer
 from gwm_model import provenance
 from gwm_model.config import MOBILENET
-from gwm_model.stills import Downscaler
 
 COMPACT_KEY = "compact_detector"
 """The key of a compact detector's section in segmenter.json."""
@@ -32,16 +29,8 @@ class Recipe:
     embedded_stage: int
     """The backbone's stage whose mean features describe a scene. Training leaves the light network's last stage with
     about the same mean for all scenes, and its frozen first stage hardly notices how many objects there are."""
-    resizer: type[Downscaler]
-    """What resizes images to the network's input."""
-    separates_classes: bool
-    """Whether objects of different classes may lie on each other."""
-    decodes_quickly: bool
-    """Whether OpenCV suppresses its boxes and cells vote for its masks. If not, torchvision and pixels do."""
     has_onnx_network: bool
     """Whether gwm can build the bare network as an ONNX graph, which it runs on CPUs and exports."""
-    describes_objects: bool
-    """Whether the appearance of objects, which tracking needs, is taken from the network's input."""
 
 
 RESNET = Recipe(
@@ -50,11 +39,7 @@ RESNET = Recipe(
     channels=64,
     margin_px=144,
     embedded_stage=2,
-    resizer=AreaResizer,
-    separates_classes=False,
-    decodes_quickly=False,
     has_onnx_network=False,
-    describes_objects=False,
 )
 LIGHT = Recipe(
     name="mobilenetv3",
@@ -62,11 +47,7 @@ LIGHT = Recipe(
     channels=32,
     margin_px=176,
     embedded_stage=0,
-    resizer=BilinearResizer,
-    separates_classes=True,
-    decodes_quickly=True,
     has_onnx_network=True,
-    describes_objects=True,
 )
 RECIPES = {recipe.name: recipe for recipe in (RESNET, LIGHT)}
 

@@ -26,8 +26,6 @@ LEVEL_FACTOR = 3
 """Each level of the pyramid is this many times smaller than the one before."""
 MAX_LEVELS = 6
 CROP_PX = 128
-DECODED_FACTOR = 4
-"""A large JPEG may be decoded at a reduced size, but at no less than this many times the network's input."""
 MAX_SAMPLES = 3
 """`BilinearResizer` averages at most this many samples along each side of a pixel."""
 
@@ -90,19 +88,8 @@ def zoom_of(size_px: tuple[int, int], side_px: int) -> float:
 
 
 @dataclass(frozen=True, slots=True)
-class AreaResizer(Downscaler):
-    """Resizes images to the area of a square of `side_px`, with Pillow's antialiasing."""
-
-    def read(self, reader: Reader, size_px: tuple[int, int]) -> Image:
-        """Reads an image of this height and width as the finest level of its pyramid."""
-        height, width = scaled_size(size_px, zoom_of(size_px, self.side_px), MULTIPLE_PX)
-        image = reader((min(size_px[0], DECODED_FACTOR * height), min(size_px[1], DECODED_FACTOR * width)))
-        return resize_smoothly(image, height, width)
-
-
-@dataclass(frozen=True, slots=True)
 class BilinearResizer(Downscaler):
-    """Resizes images to the same size as `AreaResizer`, several times as fast, and cheaply in ONNX too.
+    """Resizes images to the area of a square of `side_px`, several times as fast as Pillow, and cheaply in ONNX too.
 
     It interpolates in integers to a multiple of that size which the image still exceeds, and averages blocks of pixels.
     Even a difference in rounding changes some boxes in a crowd, so a JPEG is not decoded at a reduced size either.

@@ -2,13 +2,12 @@
 
 Objects of the default confidence compete. The others get what is left in turn, so `min_confidence` changes no mask.
 
-A ResNet detector lets every pixel of the image vote. A light one lets the network's cells vote, for all boxes at once,
-and then enlarges what each box has won. That takes less than half as long, and needs no costs at the image's size.
+The network's cells vote, for all boxes at once, and then what each box has won is enlarged. That takes less than half
+as long as a vote of every pixel, and needs no costs at the image's size.
 """
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
 from typing import NamedTuple
 
 import cv2
@@ -21,7 +20,7 @@ from gwm_model.config import MIN_CONFIDENCE
 from gwm_model.detector.objects import Box
 
 FREE = np.inf
-"""The cost of a pixel or cell that no object has."""
+"""The cost of a cell that no object has."""
 FINAL = 0.0
 """The cost of one that no other object can win."""
 LEFTOVER_COST = 1e12
@@ -69,50 +68,7 @@ class Votes:
     area_cost: float
     """This share of a box's area is added to its costs."""
 
-    def masks_by_pixels(self, candidates: Sequence[Candidate]) -> Iterator[Mask]:
-        """Yields the mask of each candidate within its box, with a vote for each pixel of the image."""
-        owners = np.zeros(self.size_px, np.int16)
-        lowest_costs = np.full(self.size_px, FREE, np.float32)
-        if self.within is not None:
-            lowest_costs[~self.within] = FINAL
-        levels = [cv2.merge([*maps]) for maps in self.levels]
-        for number, candidate in enumerate(candidates, 1):
-            logits, costs = self._claim_on_pixels(candidate, levels[candidate.level])
-            place = _place(candidate.box)
-            rival_costs = lowest_costs[place]
-            competes = candidate.confidence >= MIN_CONFIDENCE
-            is_won = (logits > 0) & (costs < rival_costs if competes else rival_costs == FREE)
-            if not np.count_nonzero(is_won):
-                is_won = _cheapest(costs, rival_costs > FINAL if competes else rival_costs == FREE)
-            # Its cheapest pixel is final, so that no object loses all its pixels to later ones.
-            _, _, (column, row), _ = cv2.minMaxLoc(costs, is_won.view(np.uint8))
-            costs[row, column] = FINAL
-            owners[place][is_won] = number
-            np.copyto(rival_costs, costs, where=is_won)
-        for number, candidate in enumerate(candidates, 1):
-            yield owners[_place(candidate.box)] == number
-
-    def _claim_on_pixels(
-        self, candidate: Candidate, maps: Float[np.ndarray, "h w 3"]
-    ) -> tuple[np.ndarray, np.ndarray]:
-        """Returns the mask's logit and the cost for each pixel of a box."""
-        left, top, width, height = candidate.box.as_xywh()
-        zoom_y = self.input_px[0] / self.size_px[0] / LEVEL_FACTOR**candidate.level
-        zoom_x = self.input_px[1] / self.size_px[1] / LEVEL_FACTOR**candidate.level
-        step_x = zoom_x / STRIDE_PX
-        step_y = zoom_y / STRIDE_PX
-        to_cells = np.array(
-            [[step_x, 0, (left + 0.5) * step_x - 0.5], [0, step_y, (top + 0.5) * step_y - 0.5]]
-        )
-        logits, offset_x, offset_y = _interpolated(maps, to_cells, width, height).transpose(2, 0, 1)
-        miss_x = offset_x / zoom_x + _from_centre(width)
-        miss_y = offset_y / zoom_y + _from_centre(height)[:, None]
-        costs = miss_x * miss_x + miss_y * miss_y
-        if self.area_cost:
-            costs += self.area_cost * width * height
-        return logits, costs
-
-    def masks_by_cells(self, candidates: Sequence[Candidate]) -> Iterator[Mask]:
+    def masks(self, candidates: Sequence[Candidate]) -> Iterator[Mask]:
         """Yields the mask of each candidate within its box, with a vote for each cell of the finest level."""
         if not candidates:
             return
@@ -204,12 +160,6 @@ def _interpolated(
     return np.asarray(
         cv2.warpAffine(maps, to_cells, (width, height), flags=flags, borderMode=cv2.BORDER_REPLICATE)
     )
-
-
-@lru_cache(maxsize=1024)
-def _from_centre(length_px: int) -> Float[np.ndarray, " L"]:
-    """Returns the signed distance of each pixel along a box's side from its middle."""
-    return np.arange(length_px, dtype=np.float32) - (length_px - 1) / 2
 
 
 def _cheapest(costs: np.ndarray, is_available: np.ndarray) -> np.ndarray:

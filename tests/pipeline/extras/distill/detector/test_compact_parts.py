@@ -2,6 +2,7 @@
 
 from copy import deepcopy
 from dataclasses import replace
+from unittest import mock
 
 import cv2
 import numpy as np
@@ -9,7 +10,14 @@ import pytest
 import torch
 
 from gwm.extras.distill.detector import predictor as compact_predictor
-from gwm.extras.distill.detector.boxes import CLASS_INDEX, DISTANCES, MASK_MAPS, SCORE, as_maps
+from gwm.extras.distill.detector.boxes import (
+    CLASS_INDEX,
+    DISTANCES,
+    MASK_MAPS,
+    SCORE,
+    as_maps,
+    torchvision_nms,
+)
 from gwm.extras.distill.detector.calibration import choose_threshold
 from gwm.extras.distill.detector.fusion import fuse_objects
 from gwm.extras.distill.detector.labels import WITH_EXAMPLES, pseudo_labelled, rule_without_examples
@@ -51,7 +59,7 @@ def discs(side_px: int, *circles: tuple[int, int, int, int]) -> LabelledImage:
     )
 
 
-def perfect_output(labelled: LabelledImage, pyramid: Pyramid, decodes_quickly: bool) -> CompactOutput:
+def perfect_output(labelled: LabelledImage, pyramid: Pyramid) -> CompactOutput:
     """The output of a network that has learned its targets. It gives the second class the lower score."""
     levels = []
     for level, piece in enumerate(pieces_of(labelled, pyramid)):
@@ -70,11 +78,9 @@ def perfect_output(labelled: LabelledImage, pyramid: Pyramid, decodes_quickly: b
         classes=CLASSES,
         embedding=np.zeros(1),
         is_unfamiliar=False,
-        decodes_quickly=decodes_quickly,
     )
 
 
-@pytest.mark.parametrize("decodes_quickly", [False, True])
 @pytest.mark.parametrize(
     "circles",
     [
@@ -83,11 +89,9 @@ def perfect_output(labelled: LabelledImage, pyramid: Pyramid, decodes_quickly: b
         pytest.param([(400, 400, 330, 0), (40, 40, 16, 0), (110, 670, 50, 1)], id="very different sizes"),
     ],
 )
-def test_targets_decode_to_their_boxes_masks_and_classes(
-    circles: list[tuple[int, int, int, int]], decodes_quickly: bool
-) -> None:
+def test_targets_decode_to_their_boxes_masks_and_classes(circles: list[tuple[int, int, int, int]]) -> None:
     labelled = discs(768, *circles)
-    found = perfect_output(labelled, Pyramid(side_px=384, num_levels=2), decodes_quickly).decode(
+    found = perfect_output(labelled, Pyramid(side_px=384, num_levels=2)).decode(
         DecodingRequest(size_px=(768, 768))
     )
     by_box = {instance.box: instance for instance in found}
@@ -99,11 +103,8 @@ def test_targets_decode_to_their_boxes_masks_and_classes(
     assert sum(instance.whole_mask((768, 768)).astype(int) for instance in found).max() == 1
 
 
-@pytest.mark.parametrize("decodes_quickly", [False, True])
-def test_min_confidence_changes_no_mask_and_a_region_confines_the_objects(decodes_quickly: bool) -> None:
-    output = perfect_output(
-        discs(128, (40, 60, 24, 0), (76, 60, 20, 1)), Pyramid(side_px=128), decodes_quickly
-    )
+def test_min_confidence_changes_no_mask_and_a_region_confines_the_objects() -> None:
+    output = perfect_output(discs(128, (40, 60, 24, 0), (76, 60, 20, 1)), Pyramid(side_px=128))
     request = DecodingRequest(size_px=(128, 128))
     first, _ = output.decode(request)
     (alone,) = output.decode(replace(request, min_confidence=0.7))
@@ -112,14 +113,9 @@ def test_min_confidence_changes_no_mask_and_a_region_confines_the_objects(decode
     assert confined.place[1].stop == 50
 
 
-@pytest.mark.parametrize("decodes_quickly", [False, True])
 @pytest.mark.parametrize("size_px", [(48, 48), (300, 700)])
-def test_every_box_gets_pixels_of_its_own_even_without_foreground(
-    decodes_quickly: bool, size_px: tuple[int, int]
-) -> None:
-    output = perfect_output(
-        discs(128, (60, 60, 50, 0), (70, 60, 10, 1)), Pyramid(side_px=128), decodes_quickly
-    )
+def test_every_box_gets_pixels_of_its_own_even_without_foreground(size_px: tuple[int, int]) -> None:
+    output = perfect_output(discs(128, (60, 60, 50, 0), (70, 60, 10, 1)), Pyramid(side_px=128))
     logits = output.levels[0][MASK_MAPS][0]
     for background in (logits[12:18, 14:21], logits):
         background[:] = -1
@@ -128,20 +124,18 @@ def test_every_box_gets_pixels_of_its_own_even_without_foreground(
         assert not (large & small).any()
 
 
-def test_a_light_detector_finds_the_boxes_of_torchvision_and_keeps_the_masks_of_a_crowd_apart() -> None:
+def test_a_detector_finds_the_boxes_of_torchvision_and_keeps_the_masks_of_a_crowd_apart() -> None:
     maps = np.random.default_rng(0).normal(size=(9, 32, 32)).astype(np.float32)
     maps[SCORE] = np.random.default_rng(1).uniform(size=(32, 32)) ** 20
     maps[CLASS_INDEX] = 0
     maps[DISTANCES] = 8 + 3 * abs(maps[DISTANCES])
-    of_resnet = replace(
-        perfect_output(discs(128, (60, 60, 9, 0)), Pyramid(side_px=128), False), levels=[maps]
-    )
-    light = replace(of_resnet, decodes_quickly=True)
+    output = replace(perfect_output(discs(128, (60, 60, 9, 0)), Pyramid(side_px=128)), levels=[maps])
     request = DecodingRequest(size_px=(200, 200))
-    found = light.decode(request)
+    found = output.decode(request)
     assert len(found) > 30
-    assert [each.box for each in found] == [each.box for each in of_resnet.decode(request)]
-    with_doubtful = light.decode(replace(request, min_confidence=0.05))
+    with mock.patch("gwm.extras.distill.detector.masks.opencv_nms", torchvision_nms):
+        assert [each.box for each in found] == [each.box for each in output.decode(request)]
+    with_doubtful = output.decode(replace(request, min_confidence=0.05))
     assert sum(each.whole_mask((200, 200)).astype(int) for each in with_doubtful).max() == 1
     for alone, among_more in zip(found, with_doubtful, strict=False):
         assert np.array_equal(alone.mask, among_more.mask)

@@ -62,8 +62,6 @@ def decoded_targets(labelled: LabelledImage) -> list[Instance]:
         classes=CLASSES,
         embedding=np.zeros(1),
         is_unfamiliar=False,
-        separates_classes=True,
-        decodes_quickly=True,
     )
     return output.decode(DecodingRequest(size_px=labelled.size_px))
 
@@ -162,7 +160,7 @@ def test_the_description_names_the_network_and_one_without_a_name_is_a_resnet(
     detector: CompactDetector, tmp_path: Path
 ) -> None:
     detector.save_pretrained(tmp_path)
-    assert load_compact_detector(tmp_path).separates_classes
+    assert load_compact_detector(tmp_path).classes == CLASSES
     description = detector.description()
     (settings,) = (section for section in description.values() if "network" in str(section))
     assert settings["network"] == "mobilenetv3"
@@ -177,7 +175,7 @@ def test_the_description_names_the_network_and_one_without_a_name_is_a_resnet(
     description["rests_on"] = ["imagenet-backbone:resnet18.a1_in1k"]
     (tmp_path / "segmenter.json").write_text(json.dumps(description))
     stored = load_compact_detector(tmp_path)
-    assert (stored.network.recipe, stored.separates_classes) == (RESNET, False)
+    assert stored.network.recipe == RESNET
     assert stored.description() == description
 
 

@@ -5,18 +5,17 @@ import onnxruntime
 import pytest
 
 from gwm.extras.distill.detector.onnx_resizing import resizing_graph
-from gwm.extras.distill.detector.scale import AreaResizer, BilinearResizer
-from gwm_model.stills import Downscaler
+from gwm.extras.distill.detector.scale import BilinearResizer
 
 
-@pytest.mark.parametrize("resizer", [AreaResizer(288), BilinearResizer(288), BilinearResizer(256)], ids=str)
+@pytest.mark.parametrize("side_px", [288, 256])
 @pytest.mark.parametrize(
     "size_px", [(360, 640), (1080, 1920), (533, 701), (288, 288), (211, 211), (97, 120), (5, 90), (1, 1)]
 )
-def test_every_pixel_equals_that_of_the_resizer(resizer: Downscaler, size_px: tuple[int, int]) -> None:
+def test_every_pixel_equals_that_of_the_resizer(side_px: int, size_px: tuple[int, int]) -> None:
     image = np.random.default_rng(0).integers(256, size=(*size_px, 3), dtype=np.uint8)
-    expected = resizer(image)
-    session = onnxruntime.InferenceSession(resizing_graph(resizer, ir_version=10).SerializeToString())
+    expected = BilinearResizer(side_px)(image)
+    session = onnxruntime.InferenceSession(resizing_graph(side_px, ir_version=10).SerializeToString())
     pixels, input_xy, image_xy = session.run(None, {"image": image})
     assert np.array_equal(pixels[0].transpose(1, 2, 0), expected)
     assert (*input_xy, *image_xy) == (*expected.shape[1::-1], *size_px[::-1])
