@@ -33,6 +33,7 @@ from gwm.formats.validation import read_validation, write_validation
 from gwm.inputs.kinds import Source
 from gwm.inputs.web import public_url
 from gwm.io import storage
+from gwm.resume.rewritten import RewrittenInputs
 from gwm.resume.to_do import JobInputs
 from gwm.roi import RegionsOfInterest
 from gwm.training.batches import BatchLoader
@@ -177,7 +178,7 @@ def add_flow(run: Run, config: PrepareConfig, videos: Sequence[Source]) -> Datas
     inputs = JobInputs(config, videos)
     job = begin_flow(config, inputs)
     RegionsOfInterest.given(config.decode).keep_in(job.output)
-    if inputs.clips_allowed(job.output.take_up()):
+    if inputs.clips_allowed(RewrittenInputs(job.output.take_up())):
         compute_flow(run, job, inputs, Workload.left_of(job, inputs))
     return job.output
 

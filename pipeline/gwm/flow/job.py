@@ -178,4 +178,4 @@ def _group_sampled_videos(
 
 def _has_budget_left(job: Job[PrepareConfig], videos: JobInputs) -> bool:
     """Returns whether the job has a frame budget that allows some video more clips."""
-    return job.config.max_frames is not None and bool(videos.clips_allowed(videos.manifest()))
+    return job.config.max_frames is not None and bool(videos.clips_allowed(videos.rewritten()))

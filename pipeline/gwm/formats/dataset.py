@@ -293,9 +293,12 @@ class Dataset:
             left = filter(None, threads.map(self._remove, inputs.keys(), inputs.values()))
             manifest.write_part(self.url, [*(left if known is None else map(known.stamped, left))])
 
-    def record_stamps(self, known: Manifest) -> None:
-        """Saves the new storage versions of files that were only copied or touched, so reruns need not reread them."""
-        sizes, writer = known.take_restamped(), manifest.PartWriter(self.url)
+    def record_stamps(self, known: Manifest, sizes: Mapping[str, int]) -> None:
+        """Saves the new storage versions of files that were only copied or touched, so reruns need not reread them.
+
+        `sizes` has the size of each shard with such files, by its unit ID.
+        """
+        sizes, writer = {**sizes}, manifest.PartWriter(self.url)
         for rows in manifest.newest_rows(self.url) if sizes else ():
             for entry in manifest.entries_of(
                 rows.filter([unit in sizes for unit in rows["unit"].to_pylist()])

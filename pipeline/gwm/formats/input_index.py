@@ -1,10 +1,9 @@
 """An in-memory index from input files to the work units that processed them: a sorted array, 24 bytes per input."""
 
-import posixpath
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
-from itertools import compress, filterfalse
+from itertools import compress
 from typing import NamedTuple
 
 import numpy as np
@@ -12,7 +11,6 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from gwm.common.console import counted, printable, say_once
 from gwm.formats.manifest import (
     ANY_SIZE,
     HAS_ERROR,
@@ -24,13 +22,10 @@ from gwm.formats.manifest import (
     name_hashes,
 )
 from gwm.formats.shard_index import ShardTable
-from gwm.inputs.checksums import UNKNOWN, UNLISTED, checksum, is_sampled, stamp, stamp_of
+from gwm.inputs.checksums import UNKNOWN, stamp, stamp_of
 from gwm.inputs.clip_lists import times_in
-from gwm.inputs.kinds import MISSING, Source, is_web
+from gwm.inputs.kinds import Source
 from gwm.inputs.still_images import StillImages
-from gwm.inputs.web import size_in
-from gwm.io import storage
-from gwm.io.listing import in_order
 
 RECORD = np.dtype(
     [("name", "<u8"), ("holder", ">u4"), ("size", "<u4"), ("checksum", "<u4"), ("stamp", "<u4")]
@@ -38,7 +33,6 @@ RECORD = np.dtype(
 AS_BYTES = f"S{RECORD.itemsize}"
 """A record viewed as a byte string, which NumPy can sort in place: by name hash, then by unit number."""
 AT_ONCE = 2**22
-MANY_TO_READ, MOST_NAMED = 1000, 10
 
 Places = npt.NDArray[np.int64]
 
@@ -48,11 +42,27 @@ class Held(NamedTuple):
 
     entry: ShardEntry
     is_current: bool
-    """Whether the unit holds the file's current version, judged by size, and after `Manifest.verify` by checksum."""
+    """Whether the unit holds the file's current version, judged by its size and by `Manifest.mark_changed`."""
     has_error: bool
     """Whether the input is an image for which no mask could be made."""
     place: int
     """The record's position in the index, for `Manifest.not_found`."""
+
+
+class Recorded(NamedTuple):
+    """What one work unit has recorded of an input file."""
+
+    place: int
+    """The record's position in the index."""
+    holder: int
+    """The unit's position in `Manifest.entries`."""
+    size: int
+    checksum: int
+    stamp: int
+
+    def fits(self, size_bytes: int | None) -> bool:
+        """Whether the file may have had this size."""
+        return _fits(self.size, size_bytes)
 
 
 class Content(NamedTuple):
@@ -84,14 +94,8 @@ class Manifest:
         self.entries = ShardTable(noted(batches_of(entries) if rows is None else rows))
         self._records = np.frombuffer(content, RECORD)
         self._records.view(AS_BYTES).sort()
-        self._is_restamped = np.zeros(len(self.entries), np.bool_)
         self._is_changed = np.zeros(len(self), np.bool_)  # it takes no memory until it is written
         self._looked_up: tuple[list[str], Places] = [], np.empty(0, np.int64)
-        self._keeps_columns: bool | None = None
-        self._keeps_in_doubt: Callable[[Source], bool] | None = None
-        self._described: dict[int, list[Source]] = {}
-        self.archives_to_reread: set[str] = set()
-        """The archives whose members may be others, or have other `keep_columns` by now, as `verify` has found."""
 
     def __len__(self) -> int:
         """Returns the number of (input, unit) pairs."""
@@ -125,22 +129,34 @@ class Manifest:
         """Returns an input's recorded checksum, or UNKNOWN if there is none, as in outputs of earlier versions."""
         return next((int(self._records[place]["checksum"]) for place in self._places(name)), UNKNOWN)
 
-    def has_lost(self, source: Source) -> bool:
-        """Whether a listed file is missing from its folder, though this machine saw it when it was processed.
+    def records_of(self, name: str) -> list[Recorded]:
+        """Returns what each work unit has recorded of the input file of this name."""
+        return [*map(self._recorded_at, self._places(name))]
 
-        If its whole folder is missing, that may be a disk which is not mounted.
-        """
-        if source.version != MISSING or not (places := self._places(source.name)):
-            return False
-        was_seen = self._records[places[0]]["stamp"] not in (UNKNOWN, stamp_of(source))
-        is_known = self.checksum_of(source.name) != UNKNOWN
-        return was_seen and is_known and storage.is_folder(posixpath.dirname(source.url))
+    def _recorded_at(self, place: int) -> Recorded:
+        _, *values = self._records[place].item()
+        return Recorded(place, *values)
+
+    def with_other_stamps(self, sources: Sequence[Source]) -> list[tuple[Source, Recorded]]:
+        """Returns the known inputs that were written again and are not marked as changed, with their first records."""
+        first = self.first_places([source.name for source in sources])
+        is_other = self._is_unmarked(first) & (self._records["stamp"][first] != [*map(stamp_of, sources)])
+        records = map(self._recorded_at, first[is_other].tolist())
+        return [*zip(compress(sources, is_other), records, strict=True)]
+
+    def without_checksums(self, sources: Sequence[Source]) -> list[Source]:
+        """Returns the known inputs that have no recorded checksum and are not marked as changed."""
+        first = self.first_places([source.name for source in sources])
+        return [*compress(sources, self._is_unmarked(first) & (self._records["checksum"][first] == UNKNOWN))]
+
+    def _is_unmarked(self, first: Places) -> npt.NDArray[np.bool_]:
+        return (first >= 0) & ~self._is_changed[first]
 
     def first_places(self, names: Sequence[str]) -> Places:
         """Returns each input name's first position in the index, or -1 if it is new. Ten times faster than `find`."""
         if not len(self):
             return np.full(len(names), -1)
-        if names != self._looked_up[0]:  # a batch of inputs is verified, and then looked up
+        if names != self._looked_up[0]:  # a batch of inputs is checked, and then looked up
             self._looked_up = [*names], self._first_places(name_hashes(names))
         return self._looked_up[1].copy()
 
@@ -154,7 +170,7 @@ class Manifest:
         return first
 
     def untouched_places(self, images: StillImages) -> Places:
-        """Returns the `plain_places` of those images that were not even written again, and so need no `verify`."""
+        """Returns the `plain_places` of those images that were not even written again, and so need no checksum."""
         places = self.plain_places(images.names, images.files.sizes)
         if (places >= 0).any():
             stamps = np.fromiter(map(stamp, images.files.versions), np.uint32)
@@ -165,129 +181,13 @@ class Manifest:
         """Makes an input's results count as those of a file that was replaced since."""
         self._is_changed[self._places(name)] = True
 
-    def watch_rows(self, *, keeps_columns: bool) -> None:
-        """Makes `verify` also note the inputs whose key or `keep_columns` may have been corrected, as for masks."""
-        self._keeps_columns = keeps_columns
+    def mark_changed_at(self, place: int) -> None:
+        """Does so for only one of an input's records."""
+        self._is_changed[place] = True
 
-    def redo_if_in_doubt(self, unless: Callable[[Source], bool]) -> None:
-        """Makes `verify` mark the inputs that may have changed as changed, as a job that can process them needs.
-
-        `unless` tells whether there is another reason for a large input's new stamp.
-        """
-        self._keeps_in_doubt = unless
-
-    def verify(self, sources: Sequence[Source]) -> None:
-        """Checksums the inputs that were rewritten at the same size, and marks the changed ones as not current."""
-        if not len(self) or not (sources := [s for s in sources if s.version or self._is_described(s)]):
-            return
-        own = self._records[first := self.first_places([source.name for source in sources])]
-        is_rewritten = (first >= 0) & (own["stamp"] != [*map(stamp_of, sources)]) & ~self._is_changed[first]
-        doubtful: dict[Source, int] = {}
-        for number in np.flatnonzero(is_rewritten).tolist():
-            source, (_, _, size, expected, stamped) = sources[number], own[number].item()
-            if not _fits(size, source.size_bytes) or source.name in self.archives_to_reread:
-                continue
-            was_missing = stamped == stamp(MISSING) ^ source.row_hash
-            may_be_readable = self._keeps_in_doubt is not None and source.version not in ("", MISSING)
-            if source.kind == "archive" and not source.members and size == ANY_SIZE and expected != UNKNOWN:
-                has_changed = self._keeps_in_doubt is not None  # only some of its members were read
-            elif expected == UNKNOWN and is_web(source.url):  # only its size can tell
-                has_changed = not _fits(size, size_in(source.version))
-            else:  # it could not be read then
-                has_changed = expected == UNKNOWN and (was_missing or may_be_readable)
-            if has_changed:
-                self.mark_changed(source.name)
-            elif expected != UNKNOWN and source.version and stamped != stamp(source.version):
-                doubtful[source] = stamped
-            elif self._is_described(source):
-                self._settle(source, UNKNOWN)
-        self._compare_checksums(doubtful)
-        if self._keeps_in_doubt is not None:
-            is_unread = (first >= 0) & (own["checksum"] == UNKNOWN) & ~self._is_changed[first]
-            self._redo_if_readable(
-                [source for source in compress(sources, is_unread) if not is_web(source.url)]
-            )
-
-    def _redo_if_readable(self, unread: Sequence[Source]) -> None:
-        """Marks the failed inputs that can be read by now as changed. A restored file keeps its size and its stamp."""
-        failed = [
-            source
-            for source in unread
-            if source.version != MISSING
-            and any(held.entry.num_errors or not held.entry.is_done for held in self.find(source.name, None))
-        ]
-        for source, found in zip(failed, in_order(checksum, failed), strict=True):
-            if found != UNKNOWN:
-                self.mark_changed(source.name)
-
-    def _compare_checksums(self, doubtful: Mapping[Source, int]) -> None:
-        """Settles inputs, given with their recorded stamps, by their checksums. These leave large ones in doubt."""
-        if len(doubtful) >= MANY_TO_READ:
-            say_once(
-                "gwm: many inputs were copied or touched since the last run, so their checksums are compared."
-            )
-        compared = zip(doubtful, in_order(checksum, doubtful), strict=True)
-        checksums = {source: found for source, found in compared if found != UNKNOWN}
-        # If no version was recorded, as in a rebuilt manifest, nothing says that a file was written again.
-        rewritten = [
-            source
-            for source, found in checksums.items()
-            if found == self.checksum_of(source.name)
-            and doubtful[source] not in (UNKNOWN, source.row_hash)
-            and source.version != UNLISTED
-        ]
-        in_doubt = [*compress(rewritten, in_order(is_sampled, rewritten))]
-        if self._keeps_in_doubt is None:
-            _say_unproven(in_doubt)
-        else:
-            for source in filterfalse(self._keeps_in_doubt, in_doubt):
-                self.mark_changed(source.name)
-                del checksums[source]
-        for source, found in checksums.items():
-            self._settle(source, found)
-
-    def _is_described(self, source: Source) -> bool:
-        """Whether an input's rows hold values from a list, a metadata file or an archive's other files."""
-        return bool(self._keeps_columns) or (
-            self._keeps_columns is not None and source.key is not None and source.kind != "archive"
-        )
-
-    def _settle(self, source: Source, found: int) -> None:
-        """Marks an input as changed, or gives it its new stamp, by its checksum; UNKNOWN if its file is unchanged."""
-        for place in self._places(source.name):
-            record = self._records[place]
-            if found not in (UNKNOWN, record["checksum"]):
-                self._is_changed[place] = True
-            elif source.members or (source.kind == "archive" and self._is_described(source)):
-                self.archives_to_reread.add(source.name)  # the worker that does so records the stamp
-            else:
-                record["stamp"], self._is_restamped[record["holder"]] = stamp_of(source), True
-                if self._is_described(source):
-                    self._described.setdefault(int(record["holder"]), []).append(source)
-
-    def accept(self, archive: Source) -> None:
-        """Gives one of the `archives_to_reread` its new stamp, because it has proved to need no work."""
-        self.archives_to_reread.discard(archive.name)
-        for place in self._places(archive.name):
-            record = self._records[place]
-            record["stamp"], self._is_restamped[record["holder"]] = stamp_of(archive), True
-
-    def take_described(self) -> list[tuple[ShardEntry, list[Source]]]:
-        """Returns the shards whose inputs' rows may have been corrected, as found since the last call, with these.
-
-        The caller writes their manifest rows, so `take_restamped` leaves them out.
-        """
-        described, self._described = self._described, {}
-        pairs = zip(described, self.entries.take(described), strict=True)
-        shards = {holder: entry for holder, entry in pairs if entry.num_rows}
-        self._is_restamped[[*shards]] = False
-        return [(entry, described[holder]) for holder, entry in shards.items()]
-
-    def take_restamped(self) -> dict[str, int]:
-        """Returns shard sizes by unit ID, for work units with files found merely touched since the last call."""
-        entries = self.entries.take(np.flatnonzero(self._is_restamped).tolist())
-        self._is_restamped[:] = False
-        return {entry.unit: entry.num_bytes for entry in entries}
+    def set_stamp_at(self, place: int, new_stamp: int) -> None:
+        """Gives a record the storage version that its unchanged file has now."""
+        self._records["stamp"][place] = new_stamp
 
     def stamped(self, entry: ShardEntry) -> ShardEntry:
         """Returns a copy of a manifest row with updated storage versions for the files whose checksums still match."""
@@ -386,16 +286,6 @@ class Manifest:
         digest, records = name_digest(name), self._records.view(AS_BYTES)
         bounds = np.array([digest, digest.ljust(RECORD.itemsize, b"\xff")], AS_BYTES)
         return range(*np.searchsorted(records, bounds).tolist())
-
-
-def _say_unproven(unchanged: Sequence[Source]) -> None:
-    """Names the rewritten inputs that count as unchanged, although only samples of them were compared."""
-    if names := [each.name for each in unchanged]:
-        say_once(
-            f"gwm: {counted(len(names), 'large input')} may have changed, or may only have been copied or touched: "
-            f"{printable(', '.join(names[:MOST_NAMED]))}{', …' * (len(names) > MOST_NAMED)}. Samples of the bytes are "
-            "the same, so the earlier results are used. A rerun of their job brings these up to date."
-        )
 
 
 def _fits(recorded: int, size_bytes: int | None) -> bool:

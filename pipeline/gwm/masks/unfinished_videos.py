@@ -68,11 +68,13 @@ def _unfinished(job: Job[SegmentConfig], inputs: JobInputs) -> list[Input]:
     if not sources:
         return []
     retry = job.config.retry_quarantined
-    manifest = inputs.take_up(job.output, retry=True) if retry else inputs.manifest()
+    if retry:
+        inputs.take_up(job.output, retry=True)
+    rewritten = inputs.rewritten()
     reconciler = Reconciler(
         job.config,
         job.output,
-        manifest,
+        rewritten,
         retry=retry,
         may_delete=True,
         before_deleting=inputs.on_work,
@@ -83,7 +85,7 @@ def _unfinished(job: Job[SegmentConfig], inputs: JobInputs) -> list[Input]:
         for source in reconciler.reconcile_unchanged_images(sources)
     ]
     reconciler.update_output()
-    job.output.record_stamps(manifest)
+    job.output.record_stamps(rewritten.manifest, rewritten.take_restamped())
     return [work for work in works if work is not None]
 
 

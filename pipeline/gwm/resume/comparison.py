@@ -18,6 +18,7 @@ from gwm.inputs.legacy_names import escaped
 from gwm.inputs.sources import frame_urls
 from gwm.inputs.still_images import StillImages
 from gwm.io import storage
+from gwm.resume.rewritten import RewrittenInputs
 
 Mask = npt.NDArray[np.bool_]
 Outdated = Literal["replaced", "repeated"]
@@ -41,10 +42,11 @@ def was_video(manifest: Manifest, root: str, folder: str, pictures: Sequence[str
 class ResultMatcher:
     """Finds the results of inputs that are named relative to `root`, and remembers which results it has found."""
 
-    def __init__(self, manifest: Manifest, root: str) -> None:
-        self._manifest = manifest
+    def __init__(self, rewritten: RewrittenInputs, root: str) -> None:
+        self._rewritten = rewritten
+        self._manifest = rewritten.manifest
         self._root = root
-        self._was_found = np.zeros(len(manifest), np.bool_)
+        self._was_found = np.zeros(len(self._manifest), np.bool_)
         """For each position in the manifest, whether a lookup has returned its result."""
 
     def sift(self, sources: Sequence[Source]) -> tuple[Places, list[Source]]:
@@ -52,7 +54,7 @@ class ResultMatcher:
 
         Returns the positions of these images in the manifest, and all other inputs.
         """
-        self._manifest.verify(sources)
+        self._rewritten.check(sources)
         names = [source.name for source in sources]
         sizes = [source.size_bytes for source in sources]
         positions = self._manifest.plain_places(names, sizes)  # -1 without exactly one current result

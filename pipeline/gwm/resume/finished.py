@@ -5,17 +5,19 @@ A unit whose entry has `video_units` belongs to one video or archive. Any other 
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from itertools import filterfalse
 from typing import NamedTuple
 
 from gwm.formats.dataset import Dataset
-from gwm.formats.input_index import Held, Manifest
+from gwm.formats.input_index import Held
 from gwm.formats.manifest import ShardEntry
-from gwm.inputs.kinds import KINDS, MISSING, Source, is_web, suffix_of
+from gwm.inputs.kinds import KINDS, Source, is_web, suffix_of
 from gwm.inputs.legacy_names import input_url
 from gwm.inputs.still_images import StillImages
 from gwm.inputs.web import is_signed
 from gwm.io import storage
 from gwm.resume.comparison import Mask, ResultMatcher, name_below
+from gwm.resume.rewritten import RewrittenInputs
 from gwm.resume.units import Input, Outcome, Settled, Status
 
 EARLIER_STATUSES: tuple[Status, ...] = ("skipped", "quarantined")
@@ -43,27 +45,28 @@ class VideoResults(NamedTuple):
 class FinishedInputs:
     """Looks up a job's inputs in the manifest of its output."""
 
-    def __init__(self, output: Dataset, manifest: Manifest, *, retry: bool, frames: bool | None) -> None:
+    def __init__(
+        self, output: Dataset, rewritten: RewrittenInputs, *, retry: bool, frames: bool | None
+    ) -> None:
         """Prepares the lookups.
 
         Args:
             output: the job's output.
-            manifest: its index of finished inputs.
+            rewritten: what checks inputs against its manifest.
             retry: whether images and frames without a mask are tried again.
             frames: whether folders of images are read as videos, if the user has said so. The results of reading them
                 the other way are then outdated.
         """
         self._output = output
-        self._manifest = manifest
+        self._rewritten = rewritten
+        self._manifest = rewritten.manifest
         self._retry = retry
         self._frames = frames
-        self._matcher = ResultMatcher(manifest, output.root)
+        self._matcher = ResultMatcher(rewritten, output.root)
 
     def without_deleted(self, sources: Sequence[Source]) -> list[Source]:
         """Returns the inputs except the files that a list still names, but that were deleted after an earlier run."""
-        return [
-            source for source in sources if source.version != MISSING or not self._manifest.has_lost(source)
-        ]
+        return [*filterfalse(self._rewritten.is_deleted, sources)]
 
     def split_off_unchanged_images(self, sources: Sequence[Source]) -> tuple[list[ShardEntry], list[Source]]:
         """Returns the chunks that hold the finished and unchanged images among `sources`, and all other inputs."""
@@ -145,7 +148,7 @@ class FinishedInputs:
     def remaining_work(self, video: Source, results: VideoResults, max_units: int | None) -> Input | None:
         """Returns the work that a video or archive still needs, or None. A frame budget allows `max_units` more."""
         needs_units = max_units != 0 and not _is_complete(results.settled)
-        needs_rereading = bool(results.current) and video.name in self._manifest.archives_to_reread
+        needs_rereading = bool(results.current) and video.name in self._rewritten.archives_to_reread
         if not (needs_units or needs_rereading):
             return None
         settled: Settled = {entry.unit: (_status_of(entry), entry.num_errors) for entry in results.settled}

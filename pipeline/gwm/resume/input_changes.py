@@ -34,6 +34,7 @@ from gwm.inputs.tables import LIST_SUFFIXES, read_columns
 from gwm.io import storage
 from gwm.io.listing import in_order
 from gwm.resume.comparison import ResultMatcher, was_video
+from gwm.resume.rewritten import RewrittenInputs
 
 Change = Literal["replaced", "deleted", "moved", "repeated", "unlisted", "renamed", "unchosen"]
 """What has happened to an input. With "unchosen", nothing has, but the user has selected other inputs to export."""
@@ -144,8 +145,9 @@ def find_changes(
         manifest = Manifest(rows=output.rows())
         if spec:  # an empty path would be the working directory
             with suppress(GwmError, UnitError):
-                search = _ChangeSearch(output, manifest, spec, output.record.list_options(limits))
-                changes = search.compare_named(only) if only else search.compare_all(with_keys=with_keys)
+                rewritten = RewrittenInputs(manifest, copied="keys" if with_keys and not only else "nothing")
+                search = _ChangeSearch(output, rewritten, spec, output.record.list_options(limits))
+                changes = search.compare_named(only) if only else search.compare_all()
         _mark_repeated(changes, manifest)
     return changes
 
@@ -186,19 +188,18 @@ class _Content(NamedTuple):
 class _ChangeSearch:
     """Compares inputs with an output's manifest. Unlike a rerun, it also looks at files that no listing shows."""
 
-    def __init__(self, output: Dataset, manifest: Manifest, spec: str, limits: DecodeLimits) -> None:
+    def __init__(self, output: Dataset, rewritten: RewrittenInputs, spec: str, limits: DecodeLimits) -> None:
         self._output = output
         self._spec = spec
         self._limits = limits
-        self._manifest = manifest
+        self._rewritten = rewritten
+        self._manifest = rewritten.manifest
         self._changes = InputChanges(output, spec, is_listed=True)
         self._root = output.root_for(spec) or input_root(spec)
-        self._comparison = ResultMatcher(self._manifest, self._root)
+        self._comparison = ResultMatcher(rewritten, self._root)
 
-    def compare_all(self, *, with_keys: bool) -> InputChanges:
+    def compare_all(self) -> InputChanges:
         """Lists all inputs, and returns their changes. Raises GwmError if they cannot be listed."""
-        if with_keys:
-            self._manifest.watch_rows(keeps_columns=False)
         sources = self._list_inputs()
         with Progress("comparison", unit="inputs") as progress:
             while batch := _next_batch(sources):
@@ -288,7 +289,7 @@ class _ChangeSearch:
 
     def _compare_keys(self) -> None:
         """Marks the inputs of the latest batch as "renamed" if their list gives another key than their shard has."""
-        for entry, sources in self._manifest.take_described():
+        for entry, sources in self._rewritten.take_described():
             url = self._output.shard_url(entry.unit)
             columns = read_columns(url, ["source", "key"], self._limits, optional=["key"])
             stored_keys = dict(zip(columns["source"], columns["key"], strict=True))

@@ -11,6 +11,7 @@ from gwm.formats.manifest import name_hashes
 from gwm.inputs.checksums import stamp
 from gwm.inputs.kinds import Source
 from gwm.inputs.still_images import StillImages, names_in
+from gwm.resume.rewritten import RewrittenInputs
 
 Hashes = npt.NDArray[np.uint64]
 
@@ -54,19 +55,25 @@ class PartListing:
         return {*np.flatnonzero(self._names).tolist()} - {self._number}
 
     def lacking(
-        self, parts: set[int], manifest: Manifest, batches: Iterable[Sequence[Source]], *, judges_videos: bool
+        self,
+        parts: set[int],
+        rewritten: RewrittenInputs,
+        batches: Iterable[Sequence[Source]],
+        *,
+        judges_videos: bool,
     ) -> set[int]:
         """Returns those of these parts that have a listed input without a current result or failure.
 
         `batches` lists the inputs again. It is used only while a part's inputs are all known by their names. Unless
         the manifest `judges_videos`, each video and archive counts as unfinished.
         """
+        manifest = rewritten.manifest
         complete = set(parts)
         for hashes in self.of_other_parts:
             complete.difference_update(self._parts_of(hashes[~manifest.knows_each(hashes)]).tolist())
         for batch in batches if complete else ():
             known = self._known_in(batch, complete, manifest)
-            manifest.verify(known)
+            rewritten.check(known)
             places = manifest.plain_places(names_in(known), [each.size_bytes for each in known])
             unfinished = [
                 source.name

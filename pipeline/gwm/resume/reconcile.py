@@ -11,7 +11,6 @@ from functools import cache
 from gwm.common.console import counted, say_once
 from gwm.config import PrepareConfig, SegmentConfig
 from gwm.formats.dataset import Dataset
-from gwm.formats.input_index import Manifest
 from gwm.formats.manifest import name_hash
 from gwm.formats.names import delete_image_files
 from gwm.inputs.kinds import Source
@@ -22,6 +21,7 @@ from gwm.resume.members import compared, with_earlier_members
 from gwm.resume.missing import JobScope, Missing, MissingCounts
 from gwm.resume.removals import Removals
 from gwm.resume.renames import renamed_inputs
+from gwm.resume.rewritten import RewrittenInputs
 from gwm.resume.units import Input, Outcome
 
 
@@ -32,7 +32,7 @@ class Reconciler:
         self,
         config: PrepareConfig | SegmentConfig,
         output: Dataset,
-        manifest: Manifest,
+        rewritten: RewrittenInputs,
         *,
         retry: bool,
         may_delete: bool,
@@ -44,7 +44,7 @@ class Reconciler:
         Args:
             config: the job's options.
             output: the job's output.
-            manifest: its index of finished inputs.
+            rewritten: what checks inputs against its manifest.
             retry: whether images and frames without a mask are tried again.
             may_delete: whether any result may be deleted.
             before_deleting: marks the output as unfinished, so that a kill cannot leave it finished without a result.
@@ -54,14 +54,15 @@ class Reconciler:
         self._is_flow = isinstance(config, PrepareConfig)
         self._prune = config.prune
         self._output = output
-        self._manifest = manifest
+        self._rewritten = rewritten
+        self._manifest = rewritten.manifest
         self._may_delete = may_delete
         self._before_deleting = before_deleting
         self._is_dry = is_dry
         frames = config.frames if isinstance(config, SegmentConfig) else None
-        self.finished = FinishedInputs(output, manifest, retry=retry, frames=frames)
+        self.finished = FinishedInputs(output, rewritten, retry=retry, frames=frames)
         self._scope = JobScope(output, self._spec, prune=config.prune)
-        self._removals = Removals(output, manifest)
+        self._removals = Removals(output, self._manifest)
         self._counts = EarlierCounts()
         self._missing_counts = MissingCounts(self._scope)
         self._num_gone = 0
@@ -150,11 +151,11 @@ class Reconciler:
             return archive
         if not units or not self._is_flow:  # the worker that plans masks reads which members they have
             return archive
-        if archive.name in self._manifest.archives_to_reread:
+        if archive.name in self._rewritten.archives_to_reread:
             if not compared(archive, self._output, units)[0]:
-                self._manifest.accept(archive)
+                self._rewritten.accept(archive)
             elif max_units == 0:
-                self._manifest.archives_to_reread.discard(archive.name)
+                self._rewritten.archives_to_reread.discard(archive.name)
         return with_earlier_members(archive, (entry.source for entry in units if entry.is_video))
 
     def reconcile_missing(
@@ -210,7 +211,7 @@ class Reconciler:
 
     def update_output(self) -> None:
         """Writes corrected keys and `keep_columns` into the shards, and deletes the scheduled results if allowed."""
-        shards_to_correct = self._manifest.take_described()
+        shards_to_correct = self._rewritten.take_described()
         if shards_to_correct and not self._is_dry:
             correct_rows(self._output, shards_to_correct, self._manifest)
         if self._may_delete and self._removals.has_any:

@@ -24,6 +24,7 @@ from gwm.inputs.recordings import recordings_of, without_resolution
 from gwm.io import storage
 from gwm.io.listing import in_order
 from gwm.resume.budget import COST_DECIMALS, MAX_COUNT, Counts, FramesOfClips, levelled
+from gwm.resume.rewritten import RewrittenInputs
 
 NEGLIGIBLE_REMAINDER = 0.02
 """A remainder of the frame budget below this fraction is not worth another round."""
@@ -227,13 +228,13 @@ def parse_part(part: str | None) -> tuple[int, int]:
 def share_budget(
     config: PrepareConfig,
     sources: Sequence[Source],
-    manifest: Manifest,
+    rewritten: RewrittenInputs,
     recordings: RecordingGroups,
     videos_per_archive: Callable[[], int],
 ) -> Shares:
     """Shares what is left of `max_frames` among the inputs. Those with the fewest frames come first."""
     budget = _budget_of_part(config)
-    frames_by_recording, unfinished = _progress_so_far(sources, manifest, recordings, budget)
+    frames_by_recording, unfinished = _progress_so_far(sources, rewritten, recordings, budget)
     used_frames = frames_by_recording.total()
     notes = [_note_on_copies(recordings.copies)] if recordings.copies else []
     if not unfinished:
@@ -277,17 +278,17 @@ def _budget_of_part(config: PrepareConfig) -> int:
 
 
 def _progress_so_far(
-    sources: Sequence[Source], manifest: Manifest, recordings: RecordingGroups, budget: int
+    sources: Sequence[Source], rewritten: RewrittenInputs, recordings: RecordingGroups, budget: int
 ) -> tuple[Counter[str], list[_Unfinished]]:
     """Returns how many frames of each recording have flow, and the sorted inputs that can have more clips."""
     frames_by_recording = Counter[str]()
     unfinished = []
     for source in sources:
-        clips = manifest.current(source)
+        clips = rewritten.manifest.current(source)
         if clips:
             recording = recordings.recording_of(source.name)
             frames_by_recording[recording] += sum(clip.num_rows for clip in clips)
-        if clips and source.name not in manifest.archives_to_reread:
+        if clips and source.name not in rewritten.archives_to_reread:
             max_clips = max(clip.video_units for clip in clips)
         else:
             max_clips = len(clips) + budget + 1  # its length is unknown, so only the budget limits it

@@ -36,6 +36,7 @@ from gwm.resume.missing import JobScope
 from gwm.resume.moves import follow_move
 from gwm.resume.parts import PartListing
 from gwm.resume.reconcile import Reconciler
+from gwm.resume.rewritten import Copied, RewrittenInputs
 from gwm.resume.shares import Shares, group_recordings, parse_part, share_budget
 from gwm.resume.units import Input, InputVideo, Outcome
 from gwm.resume.work_items import WorkCollector
@@ -85,7 +86,7 @@ class JobInputs:
         self._given_videos = videos
         self._part, self._num_parts = parse_part(config.part)
         self._is_rerun = output is not None and videos is None
-        self._manifest: Manifest | None = None
+        self._rewritten: RewrittenInputs | None = None
         self._checksums: dict[str, int] = {}
         """The checksums that were read to find duplicate videos, by URL."""
         self._cache: list[Found] = []
@@ -200,8 +201,7 @@ class JobInputs:
         if not parts or self.output is None:
             return parts
         self.forget_manifest(self.output)
-        self._manifest = self.output.read_manifest()
-        self._watch(self._manifest)
+        rewritten = self._use(self.output.read_manifest())
         config = self.config
         # Only its own part knows a video's share of a frame budget, and whether its objects are tracked.
         is_plain = (
@@ -209,7 +209,7 @@ class JobInputs:
         )
         with suppress(GwmError):  # the inputs may be gone by now
             return self.processed.lacking(
-                parts, self._manifest, _in_batches(self._found()), judges_videos=is_plain
+                parts, rewritten, _in_batches(self._found()), judges_videos=is_plain
             )
         return parts
 
@@ -252,7 +252,7 @@ class JobInputs:
         )
         return types_of(chain(rows, later_rows, partitions), config.keep_columns)
 
-    def clips_allowed(self, manifest: Manifest) -> dict[str, int] | None:
+    def clips_allowed(self, rewritten: RewrittenInputs) -> dict[str, int] | None:
         """Returns how many more clips each video or archive gets, by name, or None without a frame budget.
 
         Inputs with the fewest clips come first. The next call reassigns what short or motionless videos leave unused.
@@ -262,9 +262,9 @@ class JobInputs:
         if not isinstance(config, PrepareConfig) or config.max_frames is None:
             return None
         sources = list(self)
-        manifest.verify(sources)
-        recordings = group_recordings(sources, manifest, self._checksums)
-        self.shares = share_budget(config, sources, manifest, recordings, lambda: self._videos_per_archive)
+        rewritten.check(sources)
+        recordings = group_recordings(sources, rewritten.manifest, self._checksums)
+        self.shares = share_budget(config, sources, rewritten, recordings, lambda: self._videos_per_archive)
         return self.shares.clips
 
     @property
@@ -333,26 +333,30 @@ class JobInputs:
 
     def manifest(self) -> Manifest:
         """Returns the output's manifest (its index of finished inputs), loaded on the first call and then cached."""
-        if self._manifest is None:
-            self._manifest = self._load_manifest()
-        return self._manifest
+        return self.rewritten().manifest
+
+    def rewritten(self) -> RewrittenInputs:
+        """Returns what checks inputs against that manifest for this job."""
+        return self._rewritten or self._use(self._load_manifest())
 
     def _load_manifest(self) -> Manifest:
         """Reads the output's manifest. Except in a dry run, this adds the units that a killed run left out of it."""
         if self.output is None:
             return Manifest()
         if self.is_dry:
-            manifest = self.output.read_manifest(retry=self.config.retry_quarantined)
-        else:
-            manifest = self.output.take_up()
-        self._watch(manifest)
-        return manifest
+            return self.output.read_manifest(retry=self.config.retry_quarantined)
+        return self.output.take_up()
 
-    def _watch(self, manifest: Manifest) -> None:
-        """Makes the manifest note the inputs that may have changed, and for masks those with corrected rows."""
-        manifest.redo_if_in_doubt(unless=self._explains_new_stamp)
-        if isinstance(self.config, SegmentConfig):
-            manifest.watch_rows(keeps_columns=bool(self._record.kept_types))
+    def _use(self, manifest: Manifest) -> RewrittenInputs:
+        """Makes a manifest the job's, and returns its checks. If it is so already, these keep what they have found."""
+        if self._rewritten is None or self._rewritten.manifest is not manifest:
+            of_masks: Copied = "columns" if self._record.kept_types else "keys"
+            self._rewritten = RewrittenInputs(
+                manifest,
+                copied=of_masks if isinstance(self.config, SegmentConfig) else "nothing",
+                explains_new_stamp=self._explains_new_stamp,
+            )
+        return self._rewritten
 
     def _explains_new_stamp(self, source: Source) -> bool:
         """Whether a large input's stamp has changed through a move of the project, or a correction of its rows."""
@@ -369,17 +373,16 @@ class JobInputs:
     def take_up(self, output: Dataset, *, retry: bool = False) -> Manifest:
         """Reloads and returns the output's index of finished inputs, first freeing the old one (maybe gigabytes)."""
         self.forget_manifest(output)
-        self._manifest = output.take_up(retry=retry)
-        if surplus := [entry.unit for entry in surplus_shards(output, self._manifest)]:
+        self._use(output.take_up(retry=retry))
+        if surplus := [entry.unit for entry in surplus_shards(output, self.manifest())]:
             output.remove(dict.fromkeys(surplus))
             return self.take_up(output)
-        self._watch(self._manifest)
-        return self._manifest
+        return self.manifest()
 
     def forget_manifest(self, output: Dataset) -> None:
         """Frees the cached index of finished inputs, so that it is next loaded from `output`, which has changed."""
         self.output = output
-        self._manifest = None
+        self._rewritten = None
 
     def is_mine(self, hashed: int) -> bool:
         """Whether the input file whose name has this hash is in this job's share of the inputs (`part=3/8`)."""
@@ -388,9 +391,9 @@ class JobInputs:
     def new_videos(self, dataset: Dataset | None, among_first: int | None) -> list[InputVideo]:
         """Returns the videos, among the first `among_first` input files, that have no results in `dataset` yet."""
         videos = [source for source in islice(self, among_first) if source.kind in ("video", "frames")]
-        manifest = self.manifest() if videos and dataset else Manifest()
-        manifest.verify(videos)
-        new_videos = (with_size(video) for video in videos if not manifest.current(video))
+        rewritten = self.rewritten() if videos and dataset else RewrittenInputs(Manifest())
+        rewritten.check(videos)
+        new_videos = (with_size(video) for video in videos if not rewritten.manifest.current(video))
         return [InputVideo(video, input_key(video.name, video.size_bytes)) for video in new_videos]
 
     def sweep(self, dataset: Dataset) -> None:
@@ -407,13 +410,12 @@ class JobInputs:
         With `retry`, images that have no mask are tried again. `tidy` removes the results of inputs whose files were
         replaced, before they are processed again, and with `prune` also the results of inputs that no longer exist.
         """
-        self._manifest = manifest
-        self._watch(manifest)
-        clips_allowed = self.clips_allowed(manifest)
+        rewritten = self._use(manifest)
+        clips_allowed = self.clips_allowed(rewritten)
         reconciler = Reconciler(
             self.config,
             dataset,
-            manifest,
+            rewritten,
             retry=retry,
             may_delete=tidy,
             before_deleting=self.on_work,
@@ -438,18 +440,19 @@ class JobInputs:
         if tidy:
             self.processed = self._by_part
         last_images = [*collector.take_images()]
-        self._finish_reconciling(reconciler, dataset, manifest, has_work=has_work or bool(last_images))
+        self._finish_reconciling(reconciler, dataset, rewritten, has_work=has_work or bool(last_images))
         yield from reconciler.drain_counts()
         if self._is_rerun and (tidy or self.is_dry):
             reconciler.warn_of_stale_results()
         yield from last_images
 
     def _finish_reconciling(
-        self, reconciler: Reconciler, dataset: Dataset, manifest: Manifest, *, has_work: bool
+        self, reconciler: Reconciler, dataset: Dataset, rewritten: RewrittenInputs, *, has_work: bool
     ) -> None:
         """Updates the output after the whole listing, for the inputs that were merely touched or no longer exist."""
+        manifest = rewritten.manifest
         if not self.is_dry:
-            dataset.record_stamps(manifest)
+            dataset.record_stamps(manifest, rewritten.take_restamped())
         if dataset.root:
             reconciler.reconcile_missing(self.is_mine, partial(self._new_inputs, manifest, has_work=has_work))
         reconciler.update_output()

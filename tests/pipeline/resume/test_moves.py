@@ -22,9 +22,9 @@ from gwm.commands.segment import segment
 from gwm.commands.segment_plan import plan_segment
 from gwm.common.load_config import load_config
 from gwm.config import AdaptConfig, SegmentConfig
-from gwm.formats import input_index
 from gwm.formats.dataset import Dataset
 from gwm.io import storage
+from gwm.resume import rewritten
 from gwm.tracking.mlflow_run import follow_store
 from tests.helpers.paths import TESTS
 from tests.helpers.stages import StagesOfPrepare, StagesOfSegment, moving_texture
@@ -167,8 +167,8 @@ def test_a_change_at_the_same_size_and_time_is_computed_again(
 def test_touched_inputs_are_read_once_and_not_computed(
     project: Path, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    read, checksum = [], input_index.checksum
-    monkeypatch.setattr(input_index, "checksum", lambda source: read.append(source.name) or checksum(source))
+    read, checksum = [], rewritten.checksum
+    monkeypatch.setattr(rewritten, "checksum", lambda source: read.append(source.name) or checksum(source))
     _, names = run(project / "in", project / "out")
     assert (run(project / "in", project / "out")[0], read) == (0, [])
     for path in (project / "in").rglob("*"):

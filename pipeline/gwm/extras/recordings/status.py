@@ -14,6 +14,7 @@ from gwm.inputs.kinds import Source
 from gwm.inputs.lists import name_today
 from gwm.io import storage
 from gwm.io.listing import in_order
+from gwm.resume.rewritten import RewrittenInputs
 
 RERUN_ADVICE = "rerun the same gwm segment command"
 MAX_NAMES = 100
@@ -113,7 +114,7 @@ def _new_or_changed_videos(entries: Sequence[ShardEntry], sources: Iterable[Sour
     manifest = Manifest(entries)
     known_names = {name_today(entry.source) for entry in entries}
     videos = [source for source in sources if source.kind != "image"]
-    manifest.verify(videos)
+    RewrittenInputs(manifest).check(videos)
     statuses = {}
     for source in videos:
         units = manifest.find(source.name, source.size_bytes)
