@@ -248,7 +248,7 @@ def page_lines(study: Study, wanted: Sequence[int], *, smoke: bool) -> Iterator[
             "",
         )
     yield "Per cent. `—`: not published, not found in a source that could be checked, or not run."
-    yield "Ours: conf/paper, the last iterate; gwm_model/README.md has what differs from the paper."
+    yield "Ours: conf/paper, the last iterate; its train.yaml has what differs from the paper."
     if study.on_cpu:
         yield f"The configs are those for CPUs, and one in {CPU_FRAME_STRIDE} frames of DAVIS is scored."
     yield from (

@@ -1,6 +1,6 @@
 """The limits of size, nesting and count that inputs have. Past one, an input is refused with a message that names it.
 
-The table in guides/results.md has a row for each constant, in this order, and a test compares the two. The limits
+The table in guides/results.md states each constant, in this order, and a test compares the two. The limits
 that users can change are options, such as `decode.max_bytes`.
 """
 
