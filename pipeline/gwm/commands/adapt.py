@@ -12,7 +12,9 @@ from gwm.adaptation.layout import ADAPTATION
 from gwm.adaptation.plan import plan_learning
 from gwm.common.console import say
 from gwm.config import AdaptConfig
+from gwm.engine.job import Job
 from gwm.engine.marking import marks_output
+from gwm.engine.progress import summary_of
 from gwm.engine.run import SharedOptions, open_run
 from gwm.formats import ownership
 from gwm.formats.model import Model
@@ -29,18 +31,21 @@ def adapt(config: AdaptConfig) -> dict[str, Any]:
     plan = plan_learning(config)
     job = plan.job
     if plan.is_finished:
-        # A run that was killed at its very end may have left temporary files.
-        ownership.delete_temporary_files(job.output.url, ADAPTATION)
-        units = {"done": 0, "skipped": 1, "quarantined": 0}
-        summary = {"command": "adapt", "output": job.output.url, "units": units, "seconds": {"total": 0.0}}
-        validation = read_validation(job.output.url)
-        with reopened(job) as logger:
-            model, warning = Model.open(job.output.url, has_served=True), validation.get("warning", "")
-            stored = store_model(logger, model, job.config.tracking, 0, is_new=False, warning=warning)
-            logger.log_result(summary | validation)
-        return summary | validation | stored
-
+        return _leave_finished(job)
     with open_run(job, SharedOptions.of(config, job), plan.workload) as run:
         _, summary = steps.learn(run, plan)
         run.logger.log_result(summary)
         return summary
+
+
+def _leave_finished(job: Job[AdaptConfig]) -> dict[str, Any]:
+    """Gives MLflow a finished model if it lacks it, and returns a summary. That of the training stays in the output."""
+    url = job.output.url
+    ownership.delete_temporary_files(url, ADAPTATION)  # a run that was killed at its very end has left them
+    validation = read_validation(url)
+    with reopened(job) as logger:
+        model, warning = Model.open(url, has_served=True), validation.get("warning", "")
+        stored = store_model(logger, model, job.config.tracking, 0, is_new=False, warning=warning)
+        summary = summary_of(job, counts={"skipped": 1}, seconds={"total": 0.0}, **validation, **stored)
+        logger.log_result(summary)
+    return summary

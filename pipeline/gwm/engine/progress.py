@@ -24,13 +24,23 @@ RATED = ("rows", "bytes", "steps", "images")
 def write_summary(
     job: Job[Any], *, counts: Mapping[str, int], seconds: Mapping[str, float], **extra: Any
 ) -> dict[str, Any]:
-    """Writes and returns summary.json. A job with `part=` also writes a copy under that part's name.
+    """Writes and returns summary.json. A job with `part=` also writes a copy under that part's name."""
+    summary = summary_of(job, counts=counts, seconds=seconds, **extra)
+    for name in {"summary.json", name_for_part("summary.json", job.part)}:
+        ownership.write_by_product(job.output.url, name, storage.encode_json(summary))
+    return summary
+
+
+def summary_of(
+    job: Job[Any], *, counts: Mapping[str, int], seconds: Mapping[str, float], **extra: Any
+) -> dict[str, Any]:
+    """Returns a job's summary.
 
     `counts` are units done, skipped and quarantined. `seconds` has one entry for each stage, and `total` for the
     wall-clock time, from which the rates are computed.
     """
     units = {"done": 0, "skipped": 0, "quarantined": 0} | dict(counts)
-    summary = {
+    return {
         "command": job.command,
         "version": version(),
         "fingerprint": job.fingerprint,
@@ -43,9 +53,6 @@ def write_summary(
         "seconds": {stage: round(value, 3) for stage, value in seconds.items()},
         "rates": _rates({"units": units["done"]} | extra, seconds.get("total", 0.0)),
     }
-    for name in {"summary.json", name_for_part("summary.json", job.part)}:
-        ownership.write_by_product(job.output.url, name, storage.encode_json(summary))
-    return summary
 
 
 def _rates(values: Mapping[str, Any], seconds: float) -> dict[str, float]:

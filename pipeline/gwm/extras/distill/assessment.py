@@ -122,10 +122,10 @@ class Assess(Stage[LabelledSample, Assessment]):
         if "agreement" in figures and unit.corrections:
             figures["agreement"]["teacher"] = _teachers_scores(unit, held_out)
         finder = CompactPredictor.of(detector, self._device)
-        if check := check_by_motion(finder, unit):
-            figures["motion_check"] = check
-        if self._sam and (check := check_separation(finder, self._sam.to(self._device), unit)):
-            figures["separation_check"] = check
+        if motion := check_by_motion(finder, unit):
+            figures["motion_check"] = motion._asdict()
+        if self._sam and (separation := check_separation(finder, self._sam.to(self._device), unit)):
+            figures["separation_check"] = separation._asdict()
         differences = [
             *islice(largest_differences(unit, compared, threshold), self._config.report.num_samples)
         ]

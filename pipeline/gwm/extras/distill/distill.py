@@ -27,8 +27,8 @@ from gwm.extras.distill.detector.model import CompactDetector
 from gwm.extras.distill.detector.network import CompactNetwork
 from gwm.extras.distill.layout import DISTILLATION
 from gwm.extras.distill.motion import correct_by_motion
-from gwm.extras.distill.motion_check import motion_warning
-from gwm.extras.distill.motion_report import motion_record
+from gwm.extras.distill.motion_check import MotionCheck, motion_warning
+from gwm.extras.distill.motion_report import record_motion
 from gwm.extras.distill.own_teacher import train_own_teacher
 from gwm.extras.distill.plan import DistillPlan, plan_distillation, read_example_images
 from gwm.extras.distill.report import (
@@ -40,7 +40,7 @@ from gwm.extras.distill.report import (
     write_distillation_report,
     write_pictures,
 )
-from gwm.extras.distill.separation_check import sam_for_check, separation_warning
+from gwm.extras.distill.separation_check import SeparationCheck, sam_for_check, separation_warning
 from gwm.extras.distill.stills import relabel_stills
 from gwm.extras.distill.teacher import (
     LabelledSample,
@@ -178,9 +178,9 @@ def _train_with_teacher(
     )
     state = train_detector(run, training, untrained, sample, teacher)
     ownership.write_json(plan.config.output, LABELLED, read_labelled(teacher.url))
-    record = {"teacher": without_secrets(teacher.url), "labelled_images": len(sample.titles)}
+    record: dict[str, Any] = {"teacher": without_secrets(teacher.url), "labelled_images": len(sample.titles)}
     if sample.references:
-        record["motion"] = motion_record(sample, plan.config)
+        record["motion"] = record_motion(sample, plan.config)._asdict()
     return _Trained(teacher, sample, state, record)
 
 
@@ -238,8 +238,8 @@ def _verdict(plan: DistillPlan, record: Mapping[str, Any]) -> dict[str, Any]:
     warnings = [
         keep_teacher,
         failure_warning(record),
-        motion_warning(record),
-        separation_warning(record),
+        motion_warning(MotionCheck.of(record)),
+        separation_warning(SeparationCheck.of(record), record["teacher"]),
         class_warning(record),
         plan.few_examples_warning(),
         read_validation(plan.teacher_url).get("warning"),

@@ -1,7 +1,7 @@
 """Scores a detector against the motion of reference frames that it has not learned from, and warns if it fails."""
 
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -25,23 +25,40 @@ ADVICE = (
 )
 
 
-def check_by_motion(finder: CompactPredictor, sample: LabelledSample) -> dict[str, Any]:
-    """Returns the summary's `motion_check` of a calibrated detector; empty if no frame can be scored."""
+class MotionCheck(NamedTuple):
+    """The summary's `motion_check`: how a detector's objects fit what moves in some held-out frames."""
+
+    frames: int
+    movers: int
+    found_share: float | None
+    """The share of the movers that the detector finds; None without any."""
+    objects: int
+    still_share: float | None
+    """The share of its objects that do not move; None without any."""
+
+    @staticmethod
+    def of(summary: Mapping[str, Any]) -> "MotionCheck | None":
+        """Returns the check in a distillation's record or summary, if it has one."""
+        return MotionCheck(**values) if (values := summary.get("motion_check")) else None
+
+
+def check_by_motion(finder: CompactPredictor, sample: LabelledSample) -> MotionCheck | None:
+    """Checks a calibrated detector. Returns None if no frame can be scored."""
     watched = sample.static_videos() or [*sample.references.values()]
     videos = [watched[position] for position in anchor_positions(len(watched), MAX_VIDEOS)]
     of_frames: list[MotionCounts] = []
     for video in videos:
         of_frames += _counts(finder, video, NUM_FRAMES // len(videos), _speck_size(sample, video))
     if not of_frames:
-        return {}
+        return None
     total = MotionCounts(*map(sum, zip(*of_frames, strict=True)))
-    return {
-        "frames": len(of_frames),
-        "movers": total.movers,
-        "found_share": round(total.found_movers / total.movers, 4) if total.movers else None,
-        "objects": total.objects,
-        "still_share": round(total.still_objects / total.objects, 4) if total.objects else None,
-    }
+    return MotionCheck(
+        frames=len(of_frames),
+        movers=total.movers,
+        found_share=round(total.found_movers / total.movers, 4) if total.movers else None,
+        objects=total.objects,
+        still_share=round(total.still_objects / total.objects, 4) if total.objects else None,
+    )
 
 
 def _speck_size(sample: LabelledSample, video: References) -> float:
@@ -63,13 +80,14 @@ def _counts(
             yield compare_with_motion(finder.objects_in(picture), motion, min_size)
 
 
-def motion_warning(summary: Mapping[str, Any]) -> str:
+def motion_warning(check: MotionCheck | None) -> str:
     """Returns a warning if the detector misses most of what moves, or if most of its objects do not move."""
-    if not (check := summary.get("motion_check")):
+    if check is None:
         return ""
     faults = []
-    if check["movers"] >= MIN_COUNT and check["found_share"] < MIN_FOUND_SHARE:
-        faults.append(f"the detector finds only {100 * check['found_share']:.0f} % of the things that move")
-    if check["objects"] >= MIN_COUNT and check["still_share"] > MAX_STILL_SHARE:
-        faults.append(f"{100 * check['still_share']:.0f} % of the detector's objects do not move")
+    found_share, still_share = check.found_share or 0.0, check.still_share or 0.0
+    if check.movers >= MIN_COUNT and found_share < MIN_FOUND_SHARE:
+        faults.append(f"the detector finds only {100 * found_share:.0f} % of the things that move")
+    if check.objects >= MIN_COUNT and still_share > MAX_STILL_SHARE:
+        faults.append(f"{100 * still_share:.0f} % of the detector's objects do not move")
     return f"In frames that it has not learned from, {', and '.join(faults)}. {ADVICE}" if faults else ""

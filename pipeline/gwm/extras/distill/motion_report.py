@@ -1,13 +1,14 @@
 """Records and pictures what motion has changed in the teacher's labels, for the summary and report.html."""
 
 from collections import Counter
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
 
 from gwm.common.console import counted
 from gwm.config import DistillConfig
 from gwm.extras.distill.corrections import Obstacle
 from gwm.extras.distill.differences import picture_with_boxes
+from gwm.extras.distill.motion_check import MotionCheck
 from gwm.extras.distill.references import input_of
 from gwm.extras.distill.teacher import LabelledSample
 from gwm.formats import ownership
@@ -25,6 +26,25 @@ OBSTACLES: Mapping[Obstacle, str] = {
 }
 
 
+class MotionChanges(NamedTuple):
+    """The summary's `motion`: what motion has changed in the teacher's labels."""
+
+    videos: int
+    static_videos: int
+    uncorrected_videos: Mapping[Obstacle, int]
+    corrected_frames: int
+    added_objects: int
+    removed_objects: int
+    relabelled_stills: int
+    most_changed: Sequence[str]
+    """The titles of the frames that have a picture."""
+
+    @staticmethod
+    def of(summary: Mapping[str, Any]) -> "MotionChanges | None":
+        """Returns the changes in a distillation's record or summary, if any video was watched."""
+        return MotionChanges(**values) if (values := summary.get("motion")) else None
+
+
 def obstacles_in_words(num_videos: Mapping[Obstacle, int]) -> list[str]:
     """Returns a sentence for each cause that has kept motion from correcting some videos."""
     return [
@@ -33,8 +53,8 @@ def obstacles_in_words(num_videos: Mapping[Obstacle, int]) -> list[str]:
     ]
 
 
-def motion_record(sample: LabelledSample, config: DistillConfig) -> dict[str, Any]:
-    """Writes pictures of the frames that motion has changed most, and returns the summary's `motion`."""
+def record_motion(sample: LabelledSample, config: DistillConfig) -> MotionChanges:
+    """Writes pictures of the frames that motion has changed most, and counts all changes."""
     frames = {
         name: image for name, image in sample.corrections.items() if input_of(name) in sample.references
     }
@@ -46,44 +66,42 @@ def motion_record(sample: LabelledSample, config: DistillConfig) -> dict[str, An
         colours = [ADDED_COLOUR] * len(added) + [REMOVED_COLOUR] * len(removed)
         picture = picture_with_boxes(sample.image(name), [*added, *removed], colours)
         ownership.write_by_product(config.output, _picture_path(number), picture)
-    return {
-        "videos": len(sample.references),
-        "static_videos": len(sample.static_videos()),
-        "uncorrected_videos": dict(Counter(sample.obstacles.values())),
-        "corrected_frames": len(frames),
-        "added_objects": sum(len(image.added) for image in frames.values()),
-        "removed_objects": sum(len(image.removed) for image in frames.values()),
-        "relabelled_stills": len(sample.corrections) - len(frames),
-        "most_changed": [sample.titles[name] for name in pictured],
-    }
+    return MotionChanges(
+        videos=len(sample.references),
+        static_videos=len(sample.static_videos()),
+        uncorrected_videos=dict(Counter(sample.obstacles.values())),
+        corrected_frames=len(frames),
+        added_objects=sum(len(image.added) for image in frames.values()),
+        removed_objects=sum(len(image.removed) for image in frames.values()),
+        relabelled_stills=len(sample.corrections) - len(frames),
+        most_changed=[sample.titles[name] for name in pictured],
+    )
 
 
-def motion_blocks(output: str, summary: Mapping[str, Any]) -> list[Block]:
-    """Returns the report's section on motion, if any video was watched."""
-    if not (motion := summary.get("motion")):
-        return []
-    sentences = obstacles_in_words(motion.get("uncorrected_videos", {}))
-    if motion["corrected_frames"]:
+def motion_block(output: str, motion: MotionChanges, check: MotionCheck | None) -> Block:
+    """Returns the report's section on motion."""
+    sentences = obstacles_in_words(motion.uncorrected_videos)
+    if motion.corrected_frames:
         sentences.insert(
             0,
-            f"In {counted(motion['corrected_frames'], 'frame')} of {counted(motion['static_videos'], 'static video')}, "
-            f"motion has added {counted(motion['added_objects'], 'object')} to the teacher's (green), and removed "
-            f"{motion['removed_objects']:,} that rest or never move (red).",
+            f"In {counted(motion.corrected_frames, 'frame')} of {counted(motion.static_videos, 'static video')}, "
+            f"motion has added {counted(motion.added_objects, 'object')} to the teacher's (green), and removed "
+            f"{motion.removed_objects:,} that rest or never move (red).",
         )
     text = " ".join(sentences) or "Motion has corrected no frame."
     samples = [
         Sample(name=title, pictures={"added and removed": picture})
-        for number, title in enumerate(motion["most_changed"])
+        for number, title in enumerate(motion.most_changed)
         if (picture := storage.read_if_present(storage.join(output, _picture_path(number))))
     ]
-    if not (check := summary.get("motion_check")):
-        return [Block(title="Motion", text=text, samples=samples)]
-    header = [f"in {counted(check['frames'], 'held-out frame')}", "per cent", "of"]
+    if check is None:
+        return Block(title="Motion", text=text, samples=samples)
+    header = [f"in {counted(check.frames, 'held-out frame')}", "per cent", "of"]
     rows = [
-        ["moving things that the detector finds", _per_cent(check["found_share"]), f"{check['movers']:,}"],
-        ["its objects that do not move", _per_cent(check["still_share"]), f"{check['objects']:,}"],
+        ["moving things that the detector finds", _per_cent(check.found_share), f"{check.movers:,}"],
+        ["its objects that do not move", _per_cent(check.still_share), f"{check.objects:,}"],
     ]
-    return [Block(title="Motion", text=text, header=header, rows=rows, samples=samples)]
+    return Block(title="Motion", text=text, header=header, rows=rows, samples=samples)
 
 
 def _per_cent(share: float | None) -> str:

@@ -6,7 +6,8 @@ from typing import Any
 from gwm.common.console import counted, printable
 from gwm.extras.distill.classes import EVIDENCE, MIN_OBJECTS, class_warning
 from gwm.extras.distill.differences import Difference
-from gwm.extras.distill.motion_report import motion_blocks
+from gwm.extras.distill.motion_check import MotionCheck
+from gwm.extras.distill.motion_report import MotionChanges, motion_block
 from gwm.formats import ownership
 from gwm.formats.validation import FEW_OBJECTS
 from gwm.io import storage
@@ -187,6 +188,7 @@ def write_distillation_report(output: str, inputs: str, summary: Summary) -> Non
     }
     if summary["class_names"]:
         facts["classes"] = ", ".join(summary["class_names"])
+    motion = MotionChanges.of(summary)
     report = Report(
         title="The compact detector and its teacher" if summary["teacher"] else "The compact detector",
         lead=summary["comparison"],
@@ -194,8 +196,8 @@ def write_distillation_report(output: str, inputs: str, summary: Summary) -> Non
         blocks=[
             _table(summary),
             *_class_table(summary),
-            *motion_blocks(output, summary),
-            _differences(output, summary),
+            *([motion_block(output, motion, MotionCheck.of(summary))] if motion else []),
+            _differences(output, summary, motion),
         ],
         facts=facts,
         rests_on=summary.get("rests_on", {}),
@@ -240,7 +242,7 @@ def _class_table(summary: Summary) -> list[Block]:
     return [Block(title="Classes", text=text.strip(), header=header, rows=rows)]
 
 
-def _differences(output: str, summary: Summary) -> Block:
+def _differences(output: str, summary: Summary, motion: MotionChanges | None) -> Block:
     samples = []
     for number, title in enumerate(summary["most_different"]):
         pictures = {
@@ -258,7 +260,7 @@ def _differences(output: str, summary: Summary) -> Block:
             f"On {counted(agreement['images'], 'held-out image')}, the detector has AP50 {100 * agreement['ap50']:.0f} "
             "against the teacher's boxes. Red boxes mark objects that only one model finds; either may be right."
         )
-    if summary.get("motion", {}).get("corrected_frames"):
+    if motion and motion.corrected_frames:
         text += " The teacher's boxes include the corrections by motion."
     if agreement and "teacher" in agreement:
         text += f" Against these, the teacher's own have AP50 {100 * agreement['teacher']['ap50']:.0f}."

@@ -4,7 +4,7 @@ Motion cannot tell: it merges neighbours as a teacher does that has learned from
 """
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -26,6 +26,20 @@ MAX_MERGED_SHARE = 0.3
 WITH_EXAMPLES = "draw boxes on three images, and distill anew with examples="
 
 
+class SeparationCheck(NamedTuple):
+    """The summary's `separation_check`."""
+
+    objects: int
+    """The number of objects that SAM outlines."""
+    merged_share: float
+    """The share of these that lie in one of the detector's together with another."""
+
+    @staticmethod
+    def of(summary: Mapping[str, Any]) -> "SeparationCheck | None":
+        """Returns the check in a distillation's record or summary, if it has one."""
+        return SeparationCheck(**values) if (values := summary.get("separation_check")) else None
+
+
 def sam_for_check(plan: DistillPlan, sample: LabelledSample) -> Sam | None:
     """Loads SAM on the driver, so that no worker downloads it; None with examples, or with too few objects."""
     if not plan.uses_motion:
@@ -41,8 +55,8 @@ def sam_for_check(plan: DistillPlan, sample: LabelledSample) -> Sam | None:
         return None
 
 
-def check_separation(finder: CompactPredictor, sam: Sam, sample: LabelledSample) -> dict[str, Any]:
-    """Returns the summary's `separation_check` of a calibrated detector; empty if SAM outlines nothing."""
+def check_separation(finder: CompactPredictor, sam: Sam, sample: LabelledSample) -> SeparationCheck | None:
+    """Checks a calibrated detector. Returns None if SAM outlines nothing."""
     held_out = sorted(sample.held_out & {row.source for row in sample.rows()})
     of_images = [Separation()]
     for position in anchor_positions(len(held_out), NUM_IMAGES):
@@ -50,16 +64,15 @@ def check_separation(finder: CompactPredictor, sam: Sam, sample: LabelledSample)
         of_images.append(separation_in(image, finder.objects_in(image), sam, np.random.default_rng(position)))
     total = Separation(*map(sum, zip(*of_images, strict=True)))
     if not total.objects:
-        return {}
-    return {"objects": total.objects, "merged_share": round(total.merged / total.objects, 4)}
+        return None
+    return SeparationCheck(total.objects, round(total.merged / total.objects, 4))
 
 
-def separation_warning(summary: Mapping[str, Any]) -> str:
+def separation_warning(check: SeparationCheck | None, teacher: str) -> str:
     """Returns a warning if many of SAM's objects share one of the detector's with another."""
-    check = summary.get("separation_check")
-    if not check or check["objects"] < MIN_OBJECTS or check["merged_share"] <= MAX_MERGED_SHARE:
+    if check is None or check.objects < MIN_OBJECTS or check.merged_share <= MAX_MERGED_SHARE:
         return ""
-    of_teacher = read_instance_record(summary["teacher"])
+    of_teacher = read_instance_record(teacher)
     advice = WITH_EXAMPLES
     if of_teacher is None or of_teacher.labels != "sam2":
         advice = (
@@ -67,7 +80,7 @@ def separation_warning(summary: Mapping[str, Any]) -> str:
             f"{WITH_EXAMPLES}"
         )
     return (
-        f"The detector often takes several objects for one, and so counts too few: {100 * check['merged_share']:.0f} % "
+        f"The detector often takes several objects for one, and so counts too few: {100 * check.merged_share:.0f} % "
         f"of those that SAM 2 outlines in held-out images share a box with another. If the report confirms that, "
         f"{advice}."
     )

@@ -20,9 +20,9 @@ from gwm.common.fingerprint import result_values
 from gwm.config import TrainConfig
 from gwm.extras.demo.scenes import write_video
 from gwm.extras.distill import motion
-from gwm.extras.distill.motion_check import motion_warning
+from gwm.extras.distill.motion_check import MotionCheck, motion_warning
 from gwm.extras.distill.sample import Draw, with_references
-from gwm.extras.distill.separation_check import separation_warning
+from gwm.extras.distill.separation_check import SeparationCheck, separation_warning
 from gwm.formats.checkpoints import CHECKPOINTS
 from gwm.formats.dataset import Dataset
 from gwm.formats.instance_record import InstanceRecord
@@ -153,8 +153,7 @@ def test_the_reference_frames_are_bounded(num_videos: int, wanted: list[int]) ->
 def test_the_warning_names_what_fails_if_there_is_evidence(
     movers: int, found_share: float | None, objects: int, still_share: float | None, words: str
 ) -> None:
-    check = {"movers": movers, "found_share": found_share, "objects": objects, "still_share": still_share}
-    warning = motion_warning({"motion_check": check})
+    warning = motion_warning(MotionCheck(24, movers, found_share, objects, still_share))
     assert words in warning
     assert ("examples=" in warning) == bool(words)
 
@@ -172,8 +171,7 @@ def test_merged_objects_are_warned_of_with_advice_that_suits_the_teacher(
     objects: int, merged_share: float, labels: Any, advice: str | None, tmp_path: Path
 ) -> None:
     InstanceRecord(labels=labels).write(str(tmp_path))
-    check = {"objects": objects, "merged_share": merged_share}
-    warning = separation_warning({"teacher": str(tmp_path), "separation_check": check})
+    warning = separation_warning(SeparationCheck(objects, merged_share), str(tmp_path))
     assert advice in warning if advice else not warning
 
 
