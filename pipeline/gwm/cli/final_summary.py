@@ -15,7 +15,7 @@ from gwm.cli.places import beside
 from gwm.common.console import counted, duration, print_result, printable, public_values, say, without_secrets
 from gwm.extras.evaluate.layouts import IMAGES
 from gwm.formats.dataset import Dataset
-from gwm.formats.gain import baseline_of, gain_in_words
+from gwm.formats.gain import Gain
 from gwm.formats.model_folder import has_model
 from gwm.formats.validation import what_to_expect
 from gwm.io import storage
@@ -276,9 +276,11 @@ def _how_it_went(summary: Summary, output: str) -> str:
             if "validation" in summary
             else "Overlap with pseudo-labels on held-out videos"
         )
-        name, baseline = baseline_of(compared)
-        figures = f"{100 * compared['trained']:.1f}, and {100 * baseline:.1f} for the {name} model"
-        return f"{measure}: {figures}, a gain of {gain_in_words(compared)}; see {storage.join(output, NAME)}."
+        gain = Gain.of(compared)
+        figures = (
+            f"{100 * gain.trained:.1f}, and {100 * gain.baseline:.1f} for the {gain.baseline_name} model"
+        )
+        return f"{measure}: {figures}, a gain of {gain.in_words()}; see {storage.join(output, NAME)}."
     if "only_in_new" in summary:
         unpaired = sum(
             summary[name] for name in ("only_in_new", "only_in_old", "of_another_size", "of_another_input")

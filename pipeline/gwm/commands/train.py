@@ -18,7 +18,7 @@ from gwm.extras.evaluate.validation_images import ValidationImages
 from gwm.formats import layouts, ownership
 from gwm.formats.checkpoints import TrainingState
 from gwm.formats.comparison import HeldOutComparison, read_comparison
-from gwm.formats.gain import gain_metrics
+from gwm.formats.gain import Gain
 from gwm.formats.instance_record import UNCHECKED, read_instance_record
 from gwm.formats.job_states import read_progress
 from gwm.formats.model import Model, describe_backbone
@@ -193,7 +193,7 @@ def _logged_gains(logger: MlflowLogger, comparison: HeldOutComparison, step: int
     if over_initial := comparison.over_initial():
         sections["over_initial"] = over_initial
     for name, compared in sections.items():
-        logger.log_metrics(gain_metrics(name, compared), step=step)
+        logger.log_metrics(Gain.of(compared).metrics(name), step=step)
     return sections
 
 

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
@@ -31,34 +31,41 @@ def gain_interval(
     return [round(max(-1.0, gain - margin), 4), round(min(1.0, gain + margin), 4)]
 
 
-def baseline_of(compared: Mapping[str, Any]) -> tuple[str, float]:
-    """Returns the other model's name and score in a summary's `validation`, `held_out` or `over_initial`."""
-    return ("initial", compared["initial"]) if "initial" in compared else ("built-in", compared["builtin"])
+class Gain(NamedTuple):
+    """A trained model's score beside that of the model with which it was compared."""
 
+    trained: float
+    baseline: float
+    baseline_name: str
+    """`built-in` or `initial`."""
+    interval: Sequence[float] | None
 
-def gain_of(compared: Mapping[str, Any]) -> float:
-    """Returns the trained model's gain over that baseline."""
-    _, baseline = baseline_of(compared)
-    return float(compared["trained"] - baseline)
+    @staticmethod
+    def of(compared: Mapping[str, Any]) -> "Gain":
+        """Reads a summary's `validation`, `held_out` or `over_initial`."""
+        key, name = ("initial", "initial") if "initial" in compared else ("builtin", "built-in")
+        return Gain(compared["trained"], compared[key], name, compared.get("gain_interval"))
 
+    @property
+    def amount(self) -> float:
+        """How much higher the trained model scores."""
+        return self.trained - self.baseline
 
-def gain_in_words(compared: Mapping[str, Any]) -> str:
-    """Formats that gain as `+3.2 points (95 % interval: +0.4 to +6.0)`."""
-    words = f"{100 * gain_of(compared):+.1f} points"
-    return f"{words} ({interval})" if (interval := interval_in_words(compared)) else words
+    def in_words(self) -> str:
+        """Formats the gain as `+3.2 points (95 % interval: +0.4 to +6.0)`."""
+        words = f"{100 * self.amount:+.1f} points"
+        return f"{words} ({self.interval_in_words()})" if self.interval else words
 
+    def interval_in_words(self) -> str:
+        """Formats its interval; empty if it has none."""
+        if not self.interval:
+            return ""
+        low, high = self.interval
+        return f"{100 * CONFIDENCE:.0f} % interval: {100 * low:+.1f} to {100 * high:+.1f}"
 
-def interval_in_words(compared: Mapping[str, Any]) -> str:
-    """Formats the interval of that gain; empty if it has none."""
-    if not (interval := compared.get("gain_interval")):
-        return ""
-    low, high = interval
-    return f"{100 * CONFIDENCE:.0f} % interval: {100 * low:+.1f} to {100 * high:+.1f}"
-
-
-def gain_metrics(name: str, compared: Mapping[str, Any]) -> dict[str, float]:
-    """Returns that gain and the ends of its interval as MLflow's metrics, such as `held_out_gain_low`."""
-    metrics = {f"{name}_gain": round(gain_of(compared), 4)}
-    if interval := compared.get("gain_interval"):
-        metrics[f"{name}_gain_low"], metrics[f"{name}_gain_high"] = interval
-    return metrics
+    def metrics(self, name: str) -> dict[str, float]:
+        """Returns the gain and the ends of its interval under names such as `held_out_gain_low`."""
+        metrics = {f"{name}_gain": round(self.amount, 4)}
+        if self.interval:
+            metrics[f"{name}_gain_low"], metrics[f"{name}_gain_high"] = self.interval
+        return metrics

@@ -8,7 +8,7 @@ from gwm.common.console import counted, version
 from gwm.common.fingerprint import digest
 from gwm.config import DecodeLimits, TrainConfig
 from gwm.formats.comparison import KEPT_SHARE, MASKS, MAX_SUGGESTED, HeldOutComparison, read_held_out_frames
-from gwm.formats.gain import baseline_of, gain_in_words, gain_of, interval_in_words
+from gwm.formats.gain import Gain
 from gwm.formats.instance_record import PICTURES, InstanceRecord, picture_urls, read_instance_record
 from gwm.io import storage
 from gwm.report.curves import History, history_curve
@@ -51,32 +51,31 @@ def validation_measure(validation: Mapping[str, Any]) -> str:
 def no_gain_warning(comparison: HeldOutComparison | None, validation: Mapping[str, Any] | None) -> str:
     """Returns a warning if training did not measurably help, else "". Ground truth decides if there is any."""
     if validation is not None:
-        compared = validation
+        gain = Gain.of(validation)
         where = f"{validation_measure(validation)} on the validation images"
     elif comparison is not None:
-        compared = comparison.summary()
+        gain = Gain.of(comparison.summary())
         where = f"the overlap with pseudo-labels on {_own_videos(comparison)}"
     else:
         return ""
-    trained, builtin = compared["trained"], compared["builtin"]
-    if trained - builtin >= LEAST_GAIN:
+    if gain.amount >= LEAST_GAIN:
         return ""
     return (
-        f"Training did not measurably help on new scenes: {where} is {100 * trained:.1f}, and {100 * builtin:.1f} with "
-        f"the built-in model, a gain of {gain_in_words(compared)}. Train on more videos of different scenes in which "
-        "your objects move, or run gwm segment with model=builtin."
+        f"Training did not measurably help on new scenes: {where} is {100 * gain.trained:.1f}, and "
+        f"{100 * gain.baseline:.1f} with the built-in model, a gain of {gain.in_words()}. Train on more videos of "
+        "different scenes in which your objects move, or run gwm segment with model=builtin."
     )
 
 
 def no_gain_over_initial_warning(comparison: HeldOutComparison | None) -> str:
     """Returns a warning if a model is not measurably better than the one that its training started from, else ""."""
     compared = comparison.over_initial() if comparison else None
-    if comparison is None or compared is None or gain_of(compared) >= LEAST_GAIN:
+    if comparison is None or compared is None or (gain := Gain.of(compared)).amount >= LEAST_GAIN:
         return ""
     return (
         f"The model is not measurably better than its initial model: the overlap with pseudo-labels on "
-        f"{_own_videos(comparison)} is {100 * compared['trained']:.1f}, and {100 * compared['initial']:.1f} with the "
-        f"initial model, a gain of {gain_in_words(compared)}."
+        f"{_own_videos(comparison)} is {100 * gain.trained:.1f}, and {100 * gain.baseline:.1f} with the "
+        f"initial model, a gain of {gain.in_words()}."
     )
 
 
@@ -106,7 +105,7 @@ def write_training_report(
             title="Training",
             lead="The model was trained on the motion in videos, without labels. This page compares it with the "
             "built-in model on scenes that it was not trained on.",
-            headline=_headline(gain) if gain else None,
+            headline=_headline(Gain.of(gain)) if gain else None,
             warning=summary.get("warning", ""),
             rests_on=summary.get("rests_on", {}),
             blocks=[*_blocks(config, summary, comparison, history, samples)],
@@ -116,11 +115,12 @@ def write_training_report(
     update_report(storage.join(config.output, NAME), digest({"shown": shown}), content)
 
 
-def _headline(compared: Mapping[str, Any]) -> tuple[str, str]:
+def _headline(gain: Gain) -> tuple[str, str]:
     """Returns a gain as a report's headline figure and its caption."""
-    baseline, _ = baseline_of(compared)
-    caption = ", ".join(filter(None, [f"points over the {baseline} model", interval_in_words(compared)]))
-    return f"{100 * gain_of(compared):+.1f}", caption
+    caption = ", ".join(
+        filter(None, [f"points over the {gain.baseline_name} model", gain.interval_in_words()])
+    )
+    return f"{100 * gain.amount:+.1f}", caption
 
 
 def _blocks(
@@ -208,7 +208,7 @@ def held_out_samples(model: str) -> list[Sample]:
 
 
 def _initial_model_block(compared: Mapping[str, Any], num_new: int | None) -> Block:
-    text = f"The gain over the initial model is {gain_in_words(compared)}."
+    text = f"The gain over the initial model is {Gain.of(compared).in_words()}."
     if num_new is not None:
         text += (
             f" The held-out videos are among the {num_new:,} on which neither the initial model nor one before it "
@@ -242,7 +242,7 @@ def _comparison_block(
         measure = f"J against the true masks of {counted(validation['images'], 'validation image')}"
         rows.append((measure, *figures_and_gain(validation["builtin"], validation["trained"])))
     if validation is not None:
-        notes.append(f"The gain in {validation_measure(validation)} is {gain_in_words(validation)}.")
+        notes.append(f"The gain in {validation_measure(validation)} is {Gain.of(validation).in_words()}.")
     if comparison is not None:
         measure = f"overlap with pseudo-labels in {counted(len(comparison.videos), 'held-out video')}"
         rows.append((measure, *figures_and_gain(comparison.builtin, comparison.trained)))
@@ -252,7 +252,7 @@ def _comparison_block(
             if comparison.is_cross_validated
             else "The held-out videos never entered this training."
         )
-        notes.append(f"The gain in overlap is {gain_in_words(comparison.summary())}.")
+        notes.append(f"The gain in overlap is {Gain.of(comparison.summary()).in_words()}.")
         notes.append(
             "Pseudo-labels mark what moves, so this overlap can tell a large gain from a small one, but it is not an "
             "estimate of J (IoU with true masks)."

@@ -5,7 +5,7 @@ from statistics import fmean
 import pytest
 from scipy.stats import ttest_1samp
 
-from gwm.formats.gain import gain_in_words, gain_interval, gain_metrics
+from gwm.formats.gain import Gain, gain_interval
 
 
 def test_the_interval_of_a_mean_is_that_of_the_t_test() -> None:
@@ -16,10 +16,10 @@ def test_the_interval_of_a_mean_is_that_of_the_t_test() -> None:
 
 def test_a_gain_is_stated_with_its_interval_if_it_has_one() -> None:
     alone = {"builtin": 0.6, "trained": 0.632, "gain_interval": gain_interval(0.032, [0.032], fmean)}
-    assert (gain_in_words(alone), gain_metrics("held_out", alone)) == (
+    assert (Gain.of(alone).in_words(), Gain.of(alone).metrics("held_out")) == (
         "+3.2 points",
         {"held_out_gain": 0.032},
     )
     compared = alone | {"gain_interval": [-0.004, 0.068]}
-    assert gain_in_words(compared) == "+3.2 points (95 % interval: -0.4 to +6.8)"
-    assert gain_metrics("held_out", compared)["held_out_gain_low"] == -0.004
+    assert Gain.of(compared).in_words() == "+3.2 points (95 % interval: -0.4 to +6.8)"
+    assert Gain.of(compared).metrics("held_out")["held_out_gain_low"] == -0.004

@@ -36,7 +36,7 @@ from gwm.extras.evaluate.plan import FramesToScore, image_files, plan_scores
 from gwm.extras.evaluate.score_model import ModelScorer, ScoredFrame
 from gwm.extras.evaluate.scoring_stage import PredictAndScore, by_role, score_units
 from gwm.formats.comparison import suggested_threshold
-from gwm.formats.gain import gain_interval, gain_metrics
+from gwm.formats.gain import Gain, gain_interval
 from gwm.formats.model import builtin_segmenter
 from gwm.formats.objects import ObjectList
 from gwm.labels.truth.objects import ObjectTruth
@@ -70,7 +70,7 @@ class Validated(NamedTuple):
             name: {"j": self.scores[name]} for name in ("trained", "builtin")
         }
         metrics = {f"validation_{name}_{model}": own[name] for model, own in by_model.items() for name in own}
-        return metrics | gain_metrics("validation", self.scores)
+        return metrics | Gain.of(self.scores).metrics("validation")
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,7 +26,7 @@ from gwm.extras.evaluate.table import write_scores
 from gwm.extras.evaluate.unlabelled.score_video import ScoredVideo, VideoToScore, model_stage
 from gwm.formats import ownership
 from gwm.formats.flow_reader import FlowDataset, open_training_flow
-from gwm.formats.gain import gain_in_words, gain_interval, gain_metrics
+from gwm.formats.gain import Gain, gain_interval
 from gwm.formats.manifest import name_hash
 from gwm.formats.model import Model
 from gwm.formats.seen_videos import are_seen, seen_by
@@ -159,7 +159,7 @@ def _metrics(scores: Mapping[str, Any]) -> dict[str, float]:
     return {
         "overlap": scores["trained"],
         "overlap_builtin": scores["builtin"],
-        **gain_metrics("overlap", scores),
+        **Gain.of(scores).metrics("overlap"),
     }
 
 
@@ -189,7 +189,7 @@ def _write_report(config: EvaluateConfig, videos: Sequence[ScoredVideo], summary
     shown = [worst_first[position] for position in anchor_positions(len(videos), config.report.num_samples)]
     table = Block(
         title="Videos that fit worst",
-        text=f"Over all videos, the gain over the built-in model is {gain_in_words(scores)}. scores.parquet has "
+        text=f"Over all videos, the gain over the built-in model is {Gain.of(scores).in_words()}. scores.parquet has "
         "every frame.",
         header=("video", "built-in model", "model", "gain"),
         rows=[(video.source, *figures_and_gain(*_overlaps(video))) for video in worst_first[:VIDEOS_LISTED]],
