@@ -24,6 +24,8 @@ Line = dict[str, Any]
 
 WATCHED_S = 2.5 * HEARTBEAT_S
 """How long a state whose time is far from this machine's is watched for a change, before its job is called silent."""
+STATES = ("finished", "lost shards", "not started", "interrupted", "damaged", "silent", "waiting", "running")
+"""Of several runs of one job, that whose state comes last here is shown."""
 AT_PRESENT = ("waiting_for", "phase", "phase_progress", "gpu_utilisation", "bottleneck", "advice")
 """What only the row of a running job may have. On a terminal, these stand below the table, which has no room."""
 
@@ -68,24 +70,28 @@ def output_status(url: str) -> list[Line]:
         )
     record = read_record(url)
     root = record.root if record else ""
-    # Of several runs of one job, the last in this order is shown.
-    has_lost = not unfinished_jobs(jobs) and Dataset(url=url).lost_shards()
-    rows = [(job, "lost shards" if has_lost else "finished") for job in jobs if job.state == "finished"]
+    has_lost = bool(not unfinished_jobs(jobs) and Dataset(url=url).lost_shards())
+    rows = [(job, _state_of(job, is_silent=job in silent, has_lost_shards=has_lost)) for job in jobs]
     rows += [(job, "not started") for job in missing_parts(jobs)]
-    rows += [(job, "interrupted") for job in jobs if job.state != "finished" and not may_be_alive(job)]
-    rows += [(job, "damaged") for job in jobs if job.state == "damaged"]
-    rows += [(job, _silence(job)) for job in jobs if job in silent]
-    rows += [
-        (job, "waiting" if "waiting_for" in job.progress else "running")
-        for job in jobs
-        if may_be_alive(job) and job not in silent
-    ]
     is_shared = len({inputs_url(job, root) for job in jobs} - {""}) > 1
     lines = {}
-    for job, state in rows:
+    for job, state in sorted(rows, key=lambda row: STATES.index(row[1])):
         inputs = inputs_url(job, root)
         lines[inputs, *reversed(parse_part(job.part))] = _line(url, job, state, inputs if is_shared else "")
     return [lines[key] for key in sorted(lines)]
+
+
+def _state_of(job: JobState, *, is_silent: bool, has_lost_shards: bool) -> str:
+    """Returns which of STATES a run has."""
+    if job.state == "finished":
+        return "lost shards" if has_lost_shards else "finished"
+    if job.state == "damaged":
+        return "damaged"
+    if not may_be_alive(job):
+        return "interrupted"
+    if is_silent:
+        return "silent"
+    return "waiting" if "waiting_for" in job.progress else "running"
 
 
 def _watched_states(url: str) -> tuple[list[JobState], list[JobState]]:
@@ -103,10 +109,6 @@ def _watched_states(url: str) -> tuple[list[JobState], list[JobState]]:
     return jobs, silent
 
 
-def _silence(job: JobState) -> str:
-    return f"silent for {max(age_s(job), WATCHED_S):.0f} s"
-
-
 def _line(url: str, job: JobState, state: str, inputs: str = "") -> Line:
     """Returns a job's row. One that has not begun its work has no counts."""
     progress, is_finished = job.progress, state == "finished"
@@ -116,7 +118,7 @@ def _line(url: str, job: JobState, state: str, inputs: str = "") -> Line:
         "command": job.command,
         **({"inputs": inputs} if inputs else {}),
         **({"part": job.part.replace("/", "-of-")} if job.part else {}),
-        "state": state,
+        "state": f"silent for {max(age_s(job), WATCHED_S):.0f} s" if state == "silent" else state,
         "unit": progress.get("unit"),
         "done": done - quarantined,
         "quarantined": quarantined,

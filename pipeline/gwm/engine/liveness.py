@@ -1,4 +1,4 @@
-"""Tells whether a job is alive: by whether its state changes, since the clocks of two machines may differ."""
+"""Tells whether a job is alive. The clocks of two machines may differ, so only a changing state proves that."""
 
 import os
 import socket
@@ -40,7 +40,10 @@ def may_be_alive(job: JobState) -> bool:
 
 
 def has_ended(job: JobState) -> bool:
-    """Whether a job is not alive, or has long been silent by this machine's clock, which may differ from its own."""
+    """Whether a job is not alive, or has long been silent by this machine's clock, which may differ from its own.
+
+    So it may err. It serves only to delete states, which a living job writes again within HEARTBEAT_S.
+    """
     return not may_be_alive(job) or age_s(job) > SILENT_AFTER_S
 
 

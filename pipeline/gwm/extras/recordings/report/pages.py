@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
+from typing import NamedTuple
 
 from gwm.common.console import counted, duration, version
 from gwm.common.fingerprint import digest
@@ -35,8 +36,23 @@ FIRST_PAGE = ""
 """Stands for the path of report.html."""
 
 
+class _Layout(NamedTuple):
+    first_page: Report
+    overview: Recordings
+    """What the first page shows of the videos."""
+    subpages: Mapping[str, Report]
+    """The further pages, by their paths."""
+
+
 def with_recordings(report: Report, timelines: Sequence[Timeline], output: str) -> Report:
     """Returns the first page with the videos' events at its top. It also writes any further pages that have changed."""
+    first_page, overview, subpages = _laid_out(report, timelines)
+    _write_subpages(subpages, output)
+    return replace(first_page, recordings=replace(overview, embedded=_pictures_of(overview, output)))
+
+
+def _laid_out(report: Report, timelines: Sequence[Timeline]) -> _Layout:
+    """Divides a report and its timelines among pages."""
     fits_first_page = sum(1 + len(timeline.moments) for timeline in timelines) <= MAX_FIRST_PAGE_ITEMS
     paginated = list(_paginate(timelines))
     if fits_first_page:
@@ -74,18 +90,20 @@ def with_recordings(report: Report, timelines: Sequence[Timeline], output: str) 
         overview = replace(
             overview, pages=titles, regions=list(with_region.values())[:MAX_FIRST_PAGE_REGIONS]
         )
-    _write_subpages(pages, output)
-
-    image_paths = [timeline.scene for timeline in (*overview.timelines, *overview.regions)]
-    image_paths += [moment.picture for timeline in overview.timelines for moment in timeline.moments]
-    embedded = {path: storage.read_bytes(storage.join(output, path)) for path in image_paths if path}
-    return replace(
+    first_page = replace(
         report,
         title=f"{counted(_num_events(timelines), 'event')} in {counted(len(timelines), 'video')}",
         lead=_summary_sentences(timelines),
         about_samples=report.lead,
-        recordings=replace(overview, embedded=embedded),
     )
+    return _Layout(first_page, overview, pages)
+
+
+def _pictures_of(overview: Recordings, output: str) -> dict[str, bytes]:
+    """Reads the pictures that the first page embeds, by their paths."""
+    paths = [timeline.scene for timeline in (*overview.timelines, *overview.regions)]
+    paths += [moment.picture for timeline in overview.timelines for moment in timeline.moments]
+    return {path: storage.read_bytes(storage.join(output, path)) for path in paths if path}
 
 
 def _timeline_pages(timelines_by_page: Mapping[str, Sequence[Timeline]]) -> dict[str, Report]:
