@@ -8,19 +8,17 @@ import re
 import socket
 import sys
 import time
-from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cache
-from statistics import fmean
 from threading import Event, Lock, Thread
 from typing import Any, NamedTuple
 
+from gwm.engine.last_minute import Window
+
 SECONDS_BETWEEN_SAMPLES = 2.0
 SECONDS_BETWEEN_LOGS = 30.0
-LOGS_AVERAGED = 2
-"""The recent utilisation is the mean over so many intervals between logs, which is a minute."""
 TIMEOUT_S = 10.0
 
 
@@ -113,21 +111,30 @@ class GpuUse:
     """The samples that the driver has received during its command."""
 
     def __init__(self) -> None:
-        self._sums: dict[str, _Sums] = {}
         self._lock = Lock()
         self._is_on_ray = False
-        self._recent = deque[tuple[float, Sample]]()
-        """The latest samples, each with the time of its arrival."""
+        self._recent: dict[str, float] = {}
+        """Each GPU's mean utilisation in the minute before the latest call of `add`."""
+        self.clear()
+
+    def clear(self) -> None:
+        """Begins anew, for the next command."""
+        with self._lock:
+            self._sums: dict[str, _Sums] = {}
+            self._utilisations, self._counts = Window(), Window()
+        self.add(())  # the windows begin here
 
     def add(self, samples: Iterable[Sample]) -> None:
         """Counts some samples."""
         with self._lock:
-            now_s = time.monotonic()
             for sample in samples:
                 self._sums.setdefault(sample.gpu, _Sums()).add(sample)
-                self._recent.append((now_s, sample))
-            while self._recent and self._recent[0][0] < now_s - LOGS_AVERAGED * SECONDS_BETWEEN_LOGS:
-                self._recent.popleft()
+            sums = self._sums.items()
+            utilisations, _ = self._utilisations.growth({gpu: each.utilisation for gpu, each in sums})
+            counts, _ = self._counts.growth({gpu: each.num_utilisations for gpu, each in sums})
+            self._recent = {
+                gpu: round(utilisations[gpu] / count, 3) for gpu, count in counts.items() if count
+            }
 
     def figures(self) -> dict[str, dict[str, float]]:
         """Returns each GPU's mean `utilisation`, from 0 to 1, and its `peak_memory_bytes`, as far as it tells them."""
@@ -138,12 +145,7 @@ class GpuUse:
     def recent_utilisations(self) -> dict[str, float]:
         """Returns the mean utilisation of each GPU that has told it in the last minute."""
         self._update()
-        by_gpu = defaultdict[str, list[float]](list)
-        with self._lock:
-            for _, sample in self._recent:
-                if sample.utilisation is not None:
-                    by_gpu[sample.gpu].append(sample.utilisation)
-        return {gpu: round(fmean(values), 3) for gpu, values in by_gpu.items()}
+        return self._recent
 
     def _update(self) -> None:
         self.add(_samples_of_workers() if self._is_on_ray else ())
@@ -160,12 +162,6 @@ class GpuUse:
         """Returns the entry `gpus` of a summary, if any GPU was measured."""
         figures = self.figures()
         return {"gpus": figures} if figures else {}
-
-    def clear(self) -> None:
-        """Begins anew, for the next command."""
-        with self._lock:
-            self._sums.clear()
-            self._recent.clear()
 
     @contextmanager
     def watching(self, log: Callable[[Mapping[str, float], float], None], *, on_ray: bool) -> Iterator[None]:

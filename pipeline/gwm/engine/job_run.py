@@ -17,10 +17,11 @@ from gwm.engine.bottleneck import Clocks, of_stages
 from gwm.engine.executor import Executor, Stages
 from gwm.engine.inputs_read import inputs_read
 from gwm.engine.job import Job
+from gwm.engine.last_minute import Totals
 from gwm.engine.progress import JobProgress, UnitTotals, write_summary
 from gwm.engine.resources import network_stage
 from gwm.engine.stage_clock import STAGE_CLOCK
-from gwm.engine.watch import Totals, Watch, Work
+from gwm.engine.watch import Watch, Work
 from gwm.formats.manifest import PartWriter, ShardEntry
 from gwm.formats.manifest import totals as sums_of
 from gwm.resume.failed_inputs import failed_inputs, failures

@@ -2,12 +2,27 @@
 
 import time
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from threading import Lock
 from typing import TypeVar
 
 T = TypeVar("T")
+
+
+def timed(
+    items: Iterable[T], counting: Callable[[], AbstractContextManager[None]]
+) -> Iterator[tuple[T, float]]:
+    """Yields each item with the seconds that it took. These pass inside `counting`, and the consumer's do not."""
+    left = iter(items)
+    while True:
+        began_s = time.monotonic()
+        with counting():
+            try:
+                item = next(left)
+            except StopIteration:
+                return
+        yield item, time.monotonic() - began_s
 
 
 class StageClock:
@@ -29,16 +44,8 @@ class StageClock:
             self._add_threads(stage, -1)
 
     def timed(self, stage: str, results: Iterable[T]) -> Iterator[tuple[T, float]]:
-        """Yields each of a stage's results with the seconds that it took, without those of the consumer."""
-        left = iter(results)
-        while True:
-            began_s = time.monotonic()
-            with self.busy(stage):
-                try:
-                    result = next(left)
-                except StopIteration:
-                    return
-            yield result, time.monotonic() - began_s
+        """Yields each of a stage's results with the seconds that it took, and counts these for the stage."""
+        return timed(results, lambda: self.busy(stage))
 
     def take(self) -> dict[str, float]:
         """Returns the seconds since the last call, for each stage that has ever run in this process."""

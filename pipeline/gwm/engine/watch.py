@@ -1,7 +1,5 @@
 """Watches a running job: the rate, the bottleneck and the GPUs of its last minute, for `gwm status` and MLflow."""
 
-import time
-from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from statistics import mean
@@ -9,32 +7,12 @@ from threading import Event, Lock, Thread
 from typing import Any, NamedTuple
 
 from gwm.engine.gpu_use import GPU_USE
+from gwm.engine.last_minute import Totals, Window
 from gwm.engine.progress import JobProgress
 from gwm.tracking.mlflow_logger import MlflowLogger
 
-RECENT_S = 60.0
 SECONDS_BETWEEN_LOOKS = 5.0
 LOOKS_BETWEEN_LOGS = 6
-
-Totals = Mapping[str, float]
-
-
-class Window:
-    """Tells how much some running totals have grown in the last minute."""
-
-    def __init__(self) -> None:
-        self._seen = deque[tuple[float, Totals]]()
-
-    def growth(self, totals: Totals) -> tuple[dict[str, float], float]:
-        """Takes the current totals; returns their growth, and the seconds that it took. The first call has neither."""
-        now_s = time.monotonic()
-        self._seen.append((now_s, totals))
-        while len(self._seen) > 2 and self._seen[1][0] <= now_s - RECENT_S:
-            self._seen.popleft()
-        then_s, earlier = self._seen[0]
-        return {
-            name: max(0.0, each - earlier.get(name, 0.0)) for name, each in totals.items()
-        }, now_s - then_s
 
 
 class Work(NamedTuple):

@@ -7,6 +7,8 @@ from contextlib import contextmanager
 from threading import Lock
 from typing import Any, Literal, TypeVar
 
+from gwm.engine.stage_clock import timed
+
 T = TypeVar("T")
 
 Phase = Literal[
@@ -84,13 +86,15 @@ class PhaseClock:
 
     def waiting_for(self, items: Iterable[T], phase: Phase) -> Iterator[T]:
         """Yields items, and counts the waits for them as a phase. These alternate too quickly to be shown."""
-        outer = self._switch(phase)
-        for item in items:
-            self._switch(outer)
+        for item, _ in timed(items, lambda: self._unshown(phase)):
             if self._since_s - self._told_s >= SECONDS_BETWEEN_REPORTS:
                 self.report()
             yield item
-            outer = self._switch(phase)
+
+    @contextmanager
+    def _unshown(self, phase: Phase) -> Iterator[None]:
+        outer = self._switch(phase)
+        yield
         self._switch(outer)
 
     def report(self) -> None:

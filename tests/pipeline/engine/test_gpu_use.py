@@ -16,7 +16,7 @@ import pytest
 import torch
 
 from gwm.common.placement import StagePlacement
-from gwm.engine import gpu_use
+from gwm.engine import gpu_use, last_minute
 from gwm.flow.estimate_flow import EstimateFlow
 from gwm.resume.units import Clip
 from tests.helpers.few_workers import words_of
@@ -104,7 +104,7 @@ def test_a_job_in_one_process_measures_its_visible_gpu(monkeypatch: pytest.Monke
 
 def test_the_logged_utilisation_is_that_of_the_last_minute(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "none")
-    monkeypatch.setattr(gpu_use, "time", clock := Mock())
+    monkeypatch.setattr(last_minute, "time", clock := Mock())
     clock.monotonic.return_value = 0
     use, logged = gpu_use.GpuUse(), dict[str, float]()
     with use.watching(lambda metrics, _at_s: logged.update(metrics), on_ray=False):

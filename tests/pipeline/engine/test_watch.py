@@ -23,7 +23,7 @@ from gwm.common.errors import GwmError
 from gwm.common.load_config import load_config
 from gwm.common.local_ray import is_running
 from gwm.config import PrepareConfig, PreparePlacement, TrainConfig
-from gwm.engine import liveness, watch
+from gwm.engine import last_minute, liveness, watch
 from gwm.engine.marking import marked_for_job
 from gwm.flow import job as flow
 from gwm.flow.decode_clip import DecodeClip
@@ -58,7 +58,7 @@ class StallingDecoder(DecodeClip):
 def prepare_with_stall(words: list[str]) -> None:
     flow.DecodeClip = StallingDecoder  # type: ignore[misc]
     watch.SECONDS_BETWEEN_LOOKS = liveness.HEARTBEAT_S = 0.2
-    watch.RECENT_S = 15.0 if is_running() else 1.0  # Ray's workers report only every ten seconds
+    last_minute.RECENT_S = 15.0 if is_running() else 1.0  # Ray's workers report only every ten seconds
     prepare(load_config(PrepareConfig, None, words))
 
 
