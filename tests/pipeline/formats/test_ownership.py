@@ -6,6 +6,7 @@ import subprocess
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path, PurePosixPath
+from threading import current_thread
 from typing import Any
 from urllib.parse import unquote
 
@@ -79,7 +80,7 @@ def test_other_outputs_in_its_folders_stay(
     def kill_halfway(url: str) -> None:
         if url.startswith(killed) and receipts.FOLDER not in url:
             written.append(url)
-            if len(set(written)) > len(names) // 2:
+            if len(set(written)) > len(names) // 2 and current_thread().name != "gwm-state":
                 raise KeyboardInterrupt
 
     with watching_writes(kill_halfway):
