@@ -7,6 +7,7 @@ from gwm.common.console import without_secrets
 from gwm.common.errors import GwmError
 from gwm.formats.job_states import PROGRESS_FILE, begun_command, read_progress
 from gwm.formats.layouts import MASKS
+from gwm.formats.model import is_fallback
 from gwm.formats.model_folder import has_model
 from gwm.formats.record import DatasetRecord, read_record
 from gwm.io import storage
@@ -68,8 +69,7 @@ def _option_to_reuse(record: DatasetRecord, output: str) -> str:
         folder = storage.join(output, "teacher") if is_distillation else output
     else:
         folder = storage.join(output, "model")
-    is_fallback = record.number("direct")  # per-camera networks have made the masks
-    return f"model={folder}" if has_model(folder) and not is_fallback else ""
+    return f"model={folder}" if has_model(folder) and not is_fallback(folder) else ""
 
 
 def _has_checkpoint(record: DatasetRecord, training: str) -> bool:
