@@ -1,7 +1,7 @@
 """What gwm chooses by the kind of device. This module needs no torch, because commands plan without it.
 
-Keyframes and RAFT's updates change results, so an output records them, and keeps them on any device. Batches and
-precision change only the rounding, and follow the device on which a run computes.
+Keyframes, the size of frames and RAFT's updates change results, so an output records them, and keeps them on any
+device. Batches and precision change only the rounding, and follow the device on which a run computes.
 """
 
 from dataclasses import dataclass
@@ -23,6 +23,8 @@ class DevicePlan:
     """The precisions of inference, the fastest first. The first that suits the hardware and the network is taken."""
     sees_every_frame: bool
     """Whether the network sees every frame of a video, and not only keyframes."""
+    frame_scale: float
+    """The network sees a video's frames up to so many times as wide as still images; see `ObjectFinder.frame_scale`."""
     flow_updates: int | Literal["auto"]
     """The number of RAFT's updates; `auto` updates each part of a frame until it has settled."""
     channel_multiple: int
@@ -34,6 +36,7 @@ ON_CPU = DevicePlan(
     batch_pairs=8,
     precisions=("int8", "bfloat16", "float32"),
     sees_every_frame=False,
+    frame_scale=1.0,
     flow_updates="auto",
     channel_multiple=1,
 )
@@ -42,6 +45,7 @@ ON_GPU = DevicePlan(
     batch_pairs=64,
     precisions=("bfloat16", "float16", "float32"),
     sees_every_frame=True,  # the flow that carries masks would take a core far longer than the network takes a GPU
+    frame_scale=1.44,  # a larger one gains little more for its work
     flow_updates=12,  # to choose the unsettled cells, the host would wait for the GPU in every update
     channel_multiple=8,  # tensor cores take eight channels of 16 bits at once
 )

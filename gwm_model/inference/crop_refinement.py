@@ -2,6 +2,9 @@
 
 The network's patches are coarse for an object that leaves much of the image empty. Both predictions are averaged, on a
 grid that is fine enough for the second one. Crops are stretched to a few shapes, so that they share their passes.
+
+The first pass keeps its size, because a smaller one loses objects. A crop around a large object, or one for each of
+several, gains too little for its time.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -27,8 +30,10 @@ LARGEST_CROP = 0.5
 """Largest fraction of the image that a crop may cover to be worth its time."""
 LARGEST_CROP_BEFORE_REFINER = 0.3
 """Replaces LARGEST_CROP for still images that go on to the mask refiner."""
-FIRST_PASS_WEIGHT = 0.55
-"""Weight of the first pass in the average. It saw the whole image, so it wins where both are confident and disagree."""
+STILL_CROP_WEIGHT = 0.45
+"""Weight of a still image's crop in the average. The first pass saw the whole image, so it wins where both are sure."""
+FRAME_CROP_WEIGHT = 0.6
+"""That of a frame's crop, which has more patches. With more weight, it costs single videos several points of J."""
 MOST_CELLS = 4
 """Largest factor by which the first pass's grid is upsampled to merge in the crop's prediction."""
 
@@ -42,6 +47,7 @@ def refine_by_crops(
     predict: Callable[[Float[Tensor, "N 3 I J"]], Float[Tensor, "N i j"]],
     sizes_px: Sequence[tuple[int, int]],
     largest: float = LARGEST_CROP,
+    weight: float = STILL_CROP_WEIGHT,
 ) -> list[Part]:
     """Refines the probability maps of small objects by running `predict` on a crop around each and averaging.
 
@@ -63,7 +69,7 @@ def refine_by_crops(
         own_windows = upload_numbers(windows[rows], coarse.device)
         closer = predict(cropped(rows_of(images, rows), own_windows, sizes_px[number]))
         factors = np.minimum(MOST_CELLS, np.ceil(closer.shape[1] / sides[rows, 0]))
-        parts += _blended(coarse, rows, closer, own_windows, factors)
+        parts += _blended(coarse, rows, closer, own_windows, factors, weight)
     return parts
 
 
@@ -73,12 +79,15 @@ def _blended(
     closer: Float[Tensor, "N i j"],
     windows: Windows,
     factors: Float[np.ndarray, " N"],
+    weight: float,
 ) -> Iterator[Part]:
     """Upsamples some rows of a batch's maps, each by its factor, and blends in the maps of their crops."""
     for factor in np.unique(factors).tolist():
         crops = np.flatnonzero(factors == factor)
         whole = F.interpolate(rows_of(coarse, rows[crops])[:, None], scale_factor=factor, mode="bilinear")
-        yield Part(rows[crops], averaged(whole[:, 0], rows_of(closer, crops), rows_of(windows, crops)))
+        yield Part(
+            rows[crops], averaged(whole[:, 0], rows_of(closer, crops), rows_of(windows, crops), weight)
+        )
 
 
 def surroundings(probability: Float[Tensor, "B h w"]) -> Int64[Tensor, "B 2 2"]:
@@ -106,7 +115,7 @@ def cropped(
 
 
 def averaged(
-    whole: Float[Tensor, "B H W"], closer: Float[Tensor, "B i j"], windows: Windows
+    whole: Float[Tensor, "B H W"], closer: Float[Tensor, "B i j"], windows: Windows, weight: float
 ) -> Float[Tensor, "B H W"]:
     """Blends `closer`, the maps that were predicted for these windows, into the maps of the whole images."""
     y, x = (
@@ -115,7 +124,7 @@ def averaged(
     )
     is_inside = ((y > 0) & (y < 1))[:, :, None] & ((x > 0) & (x < 1))[:, None]
     second_pass = _sampled(closer[:, None], y, x, "bilinear")[:, 0]
-    return torch.lerp(whole, second_pass, (1 - FIRST_PASS_WEIGHT) * is_inside)
+    return torch.lerp(whole, second_pass, weight * is_inside)
 
 
 def _centres(num_cells: int, device: torch.device) -> Float[Tensor, " N"]:

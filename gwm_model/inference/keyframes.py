@@ -25,7 +25,6 @@ from gwm_model.images import Image, downscaled_size, interpolate_map, resize_ima
 from gwm_model.inference.postprocess import refined_probability
 from gwm_model.inference.predictor import VideoPredictor
 from gwm_model.inference.video_decision import VideoDecision
-from gwm_model.postprocessing import colour_cut
 from gwm_model.postprocessing.carrying import SURE, FrameMotion, Probabilities, Span, gaps_between
 
 MIN_IOU = 0.65
@@ -34,6 +33,8 @@ SURELY_EMPTY = 0.05
 """A frame shows no object if no probability is higher. Between this and `SURE`, the network is undecided."""
 MIN_REFINED_IOU = 0.92
 """Refined masks with this IoU are carried as they are. Below it, refining the frames between gains a point of J."""
+CARRIED_SIDE_PX = 480
+"""The longest side at which the frames between keyframes are refined; half of it would cost a point of J."""
 
 Map = Float[np.ndarray, "h w"]
 
@@ -126,9 +127,9 @@ def _fitted_between(
     images: Sequence[Image],
     config: RefineConfig,
 ) -> Probabilities:
-    """Returns the refined probabilities from one keyframe to the next, at the size of the graph cut."""
+    """Returns the refined probabilities from one keyframe to the next, at most CARRIED_SIDE_PX long."""
     height_px, width_px = refined[keyframes[0]].shape
-    size_px = downscaled_size(height_px, width_px, colour_cut.SIDE_PX)
+    size_px = downscaled_size(height_px, width_px, CARRIED_SIDE_PX)
     fitted = {end: interpolate_map(refined[end], size_px) for end in keyframes}
     for middles in motion.halve_until(keyframes, lambda span: span.agrees(fitted, MIN_REFINED_IOU)):
         for frame in middles:

@@ -23,9 +23,11 @@ from gwm_model.config import RefineConfig
 from gwm_model.devices.plan import Arithmetic
 from gwm_model.inference.crop_refinement import (
     CROP_SCALE,
+    FRAME_CROP_WEIGHT,
     FRAME_SHAPES,
     LARGEST_CROP,
     LARGEST_CROP_BEFORE_REFINER,
+    STILL_CROP_WEIGHT,
     STILL_SHAPES,
     refine_by_crops,
 )
@@ -157,7 +159,8 @@ class MaskNetwork:
         largest = (
             LARGEST_CROP_BEFORE_REFINER if still and self.refine.uses_decoder(still=True) else LARGEST_CROP
         )
-        return refine_by_crops(coarse, pictures, predict, sizes_px, largest)
+        weight = STILL_CROP_WEIGHT if still else FRAME_CROP_WEIGHT
+        return refine_by_crops(coarse, pictures, predict, sizes_px, largest, weight)
 
     def refined(self, parts: Sequence[Part], batch: Batch) -> Float[Tensor, "B H W"]:
         """Fits coarse probabilities to the images' edges. The result is above one half exactly in the mask."""

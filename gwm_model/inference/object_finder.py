@@ -18,7 +18,7 @@ import torch
 from jaxtyping import Bool, Float, Int64, UInt8
 from torch import Tensor
 
-from gwm_model.config import InferencePrecision, MergeConfig
+from gwm_model.config import InferencePrecision, MergeConfig, SegmenterConfig
 from gwm_model.cores import in_lists, on_device, survive_fork
 from gwm_model.detector.interface import ModelOutput, NetworkOutput
 from gwm_model.detector.settings import Calibration
@@ -76,6 +76,12 @@ class ObjectFinder(VideoPredictor):
     """Whether the instance head, if the segmenter has one, tells the objects of still images apart."""
     cuts_frames: bool = True
     """As in `MaskNetwork`."""
+    frame_scale: float = 1.0
+    """Unless `input_scales` are given, video frames are seen up to so many times as wide as the default input.
+
+    None is seen larger than it is, which would lose parts of close objects. Models that were fitted to examples have
+    chosen their size, and those whose regions are merged keep the one of their training.
+    """
 
     def __post_init__(self) -> None:
         supervision = self.segmenter.supervision
@@ -127,12 +133,13 @@ class ObjectFinder(VideoPredictor):
     ) -> list[Output]:
         """Runs the network on batches of equally shaped images; returns what `finish` makes of each, in their order."""
         survive_fork(self.device.type)
-        network = self.network
         still = decision is None
+        scaled = self if still or not images else self._for_frames_like(as_pixels(images[0]))
+        network = scaled.network
         runs_instance_head = still and self.with_instances and self.finds_instances
         needs_maps = features in ("deepest", "all") or self.has_object_score or runs_instance_head
         known = self.cached_logits if features == "none" and not needs_maps else None
-        inputs = self.inputs
+        inputs = scaled.inputs
         prepared = [
             prepare(place, as_pixels(image), inputs, self.refine, still=still, known_logits=known)
             for place, image in enumerate(images)
@@ -160,6 +167,17 @@ class ObjectFinder(VideoPredictor):
                 if self.progress:
                     self.progress(len(outputs))
         return [by_index[index] for index in range(len(images))]
+
+    def _for_frames_like(self, frame: Image) -> Self:
+        """Returns this finder with the input scale that `frame_scale` gives frames of this size."""
+        segmenter = self.segmenter
+        keeps_size = segmenter.supervision is not None or self.needs_anchors
+        if keeps_size or tuple(self.input_scales) != (1.0,):
+            return self
+        usual = SegmenterConfig()
+        area_px = min(self.frame_scale**2 * usual.height_px * usual.width_px, frame.shape[0] * frame.shape[1])
+        scale = min(self.frame_scale, math.sqrt(area_px) / segmenter.inputs().side_px)
+        return replace(self, input_scales=(max(1.0, scale),))
 
     def _predict_tiled(
         self, images: Sequence[Downscaled], features: Features, within: Watched
@@ -381,9 +399,13 @@ def load_object_finder(name: Path | str, device: torch.device | str = "cpu") -> 
 
 def default_finder(segmenter: Segmenter, precision: InferencePrecision = "auto") -> ObjectFinder:
     """Returns the finder with which `gwm segment write_objects=true` runs a segmenter by default."""
-    batch_size = plan_for(next(segmenter.parameters()).device).batch_images
+    plan = plan_for(next(segmenter.parameters()).device)
     return ObjectFinder(
-        segmenter=segmenter, batch_size=batch_size, precision=precision, tiles=segmenter.default_tiles
+        segmenter=segmenter,
+        batch_size=plan.batch_images,
+        frame_scale=plan.frame_scale,
+        precision=precision,
+        tiles=segmenter.default_tiles,
     )
 
 

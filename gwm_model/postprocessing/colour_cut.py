@@ -24,11 +24,9 @@ Plane = Float[Tensor, "B 1 H W"]
 ALL_STEPS = RefineConfig()
 PROBABILITY_MARGIN = 1e-3
 """Probabilities stay this far from 0 and 1: their logits are finite, and their mean with a mask is never one half."""
-DOUBT = 0.15
+DOUBT = 0.07
 """A pixel whose probability is within this of 0 or 1 keeps its label in the graph cut."""
-SIDE_PX = 480
-"""Longest side of the image on which the graph cut runs; half of it would cost a point of J."""
-NETWORK_WEIGHT = 2.0
+NETWORK_WEIGHT = 1.4
 """Weight of the network's log-odds in the unary term, relative to the colour model's log-odds."""
 LINK_COST = 8.0
 """The cost of separating neighbours of one colour."""
@@ -66,7 +64,7 @@ def along_colours(probability: Plane, images: Images, config: RefineConfig = ALL
         return probability
     # Without a margin, the mean would be one half in a pinhole that was filled.
     bounded = probability.clamp(PROBABILITY_MARGIN, 1 - PROBABILITY_MARGIN)
-    size_px = downscaled_size(images.shape[2], images.shape[3], SIDE_PX)
+    size_px = downscaled_size(images.shape[2], images.shape[3])  # 480 px would cost half a point of J
     small = F.interpolate(bounded, size_px, mode="bilinear", antialias=True)
     mask = _cut(small, resized(images, size_px)) if config.runs("colour_cut") else small > 0.5
     mask = without_minor_pieces(mask, small, config)

@@ -13,11 +13,12 @@ from gwm.engine.resources import network_stage, torch_device, with_devices
 from gwm.formats import layouts, ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.model import Model, backbone_sha256, check_precision, with_shared_weights
-from gwm.formats.record import BACKBONE_KEY, GIVEN_RANGE_KEY, DatasetRecord
+from gwm.formats.record import BACKBONE_KEY, FRAME_SCALE_KEY, GIVEN_RANGE_KEY, DatasetRecord
 from gwm.inputs.kinds import Source
 from gwm.io import config_paths, storage
 from gwm.media.value_range import value_range
 from gwm.resume.moves import with_moved_files
+from gwm_model.devices.plan import plan_for
 from gwm_model.image_io.estimated_range import is_given
 
 if TYPE_CHECKING:  # it imports torch
@@ -53,13 +54,25 @@ def resolve(
         values[GIVEN_RANGE_KEY] = True
     if existing is not None:
         values = with_moved_files(values, existing)
+    if has_network:
+        config = with_devices(config)
+        values |= _frame_scale_values(config, existing)
     return Job(
         command=command,
-        config=config_paths.with_absolute_paths(with_devices(config) if has_network else config),
+        config=config_paths.with_absolute_paths(config),
         output=Dataset(url=storage.absolute(config.output)),
         values=values,
         model=model,
     )
+
+
+def _frame_scale_values(config: object, existing: DatasetRecord | None) -> dict[str, Scalar]:
+    """Returns what a job records of the size of its frames: as an existing output has it, or else by its device."""
+    if not isinstance(config, SegmentConfig | EvaluateConfig) or config.input_scales:
+        return {}
+    planned = plan_for(torch_device(network_stage(config)[1])).frame_scale
+    scale = existing.values.get(FRAME_SCALE_KEY, 1.0) if existing else planned
+    return {} if scale == 1 else {FRAME_SCALE_KEY: scale}
 
 
 def with_original_decoding(

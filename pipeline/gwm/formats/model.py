@@ -89,12 +89,12 @@ class Model:
     _opened: "Predictor | None" = field(default=None, compare=False, repr=False)
 
     @staticmethod
-    def open(url: str, scales: Sequence[float] = (1.0,), *, has_served: bool = False) -> "Model":
+    def open(url: str, scales: Sequence[float] | None = None, *, has_served: bool = False) -> "Model":
         """Opens a model folder, to run at its input size times `scales`. Raises GwmError if it has no usable model.
 
         With `has_served` (the model was used before), it is loaded lazily, because a rerun may have nothing to do.
         """
-        path, scale = storage.absolute(url), max(scales)  # workers have other folders
+        path, scale = storage.absolute(url), max(scales or [1.0])  # workers have other folders
         if has_served and all(Path(path, name).is_file() for name in (CONFIG_FILE, WEIGHTS_FILE)):
             return Model(url=path, sha256=_sha256(Path(path)), scale=scale)
         predictor, capabilities, sha256 = _load(url)
@@ -350,7 +350,8 @@ def open_predictor(config: SegmentConfig | EvaluateConfig, model: Model, device:
     if model.capabilities.predicts_foreground:
         check_refinement(config.refine)
     check_precision(config.precision, model, device)
-    input_scales = config.input_scales
+    input_scales = config.input_scales or (1.0,)
+    plan = plan_for(device)
     tiles = int(config.tiles or model.default_tiles)
     if model.capabilities.own_downscaler:
         input_scales = (max(input_scales) * tile_zoom(tiles),)
@@ -361,7 +362,8 @@ def open_predictor(config: SegmentConfig | EvaluateConfig, model: Model, device:
         refine=config.refine,
         merger=_open_merger(config.merge, device) if uses_merger else None,
         input_scales=input_scales,
-        batch_size=config.batch_size or plan_for(device).batch_images,
+        frame_scale=1.0 if config.input_scales else plan.frame_scale,
+        batch_size=config.batch_size or plan.batch_images,
         precision=config.precision,
         tiles=tiles,
         min_confidence=getattr(config, "min_confidence", 0.0),  # AP is scored on all objects

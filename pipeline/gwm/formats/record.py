@@ -25,7 +25,7 @@ Kind = Literal["flow", "masks", "model"]
 Naming = Literal["full", "stem"]
 """The naming scheme of user-facing files: `full` as in `names.file_url`, and `stem` without the image's suffix."""
 
-MASK_METHOD = 13
+MASK_METHOD = 14
 """The version of the masking method, stored in shard metadata and dataset.json. It rises when the masks of the same
 model and options change, so that a rerun can warn that its output mixes two methods."""
 OWN_NETWORK_KEY = "flow_network_sha256"
@@ -41,12 +41,15 @@ BY_CONTENT_KEY = "units_by_content"
 """The key that marks flow in which the names of shards tell a video's content if they cannot tell its size."""
 GIVEN_RANGE_KEY = "value_range_is_given"
 """The key that marks the recorded `decode.value_range` as a user's, and not as gwm's estimate."""
+FRAME_SCALE_KEY = "frame_scale"
+"""The key under which masks and scores record their device's `DevicePlan.frame_scale`, if that is not 1."""
 IN_WORDS = {
     **dict.fromkeys(("images", "videos", "flow"), "from {0}, not from {1}"),
     "model_sha256": "with another model",
     "initial_model_sha256": "from another model",
     "flow_content": "with other flow",
     OWN_NETWORK_KEY: "with another flow network, or with other weights",
+    FRAME_SCALE_KEY: "without input_scales, so that a GPU saw its frames larger",
     "regions": "with another decode.roi or decode.ignore",
     "examples_sha256": "with other examples, or without any",
 }

@@ -26,9 +26,8 @@ MAX_COMPUTED = 6
 def with_regions(samples: Sequence[Sample], model: Model, config: SegmentConfig) -> list[Sample]:
     """Returns the samples, of which a few evenly spaced ones have got their regions."""
     refine = RefineConfig(method="none", remove_bars=config.refine.remove_bars)
-    predictor = cast(
-        "VideoPredictor", model.predictor.with_options(refine=refine, input_scales=config.input_scales)
-    )
+    scales = config.input_scales or (1.0,)
+    predictor = cast("VideoPredictor", model.predictor.with_options(refine=refine, input_scales=scales))
     shown = [*samples]
     for index in anchor_positions(len(samples), MAX_COMPUTED):
         with suppress(GwmError, UnitError, FloatingPointError):  # drawing it names the cause

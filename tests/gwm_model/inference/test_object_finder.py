@@ -211,3 +211,36 @@ def test_known_photographs_do_not_pass_the_network_again(monkeypatch: pytest.Mon
     for found, wanted in zip(replace(finder, cached_logits=known).predict(guides), expected, strict=True):
         torch.testing.assert_close(found.probability, wanted.probability, atol=1e-5, rtol=0)
     assert passed == [1]
+
+
+@pytest.mark.parametrize(
+    ("model_px", "frame_px", "options", "still", "seen_px"),
+    [
+        ((252, 448), (480, 854), {}, False, (364, 644)),
+        ((252, 448), (480, 854), {}, True, (252, 448)),
+        ((252, 448), (308, 546), {}, False, (308, 546)),
+        ((252, 448), (180, 320), {}, False, (252, 448)),
+        ((364, 644), (480, 854), {}, False, (364, 644)),
+        ((252, 448), (480, 854), {"input_scales": (0.5,)}, False, (126, 224)),
+    ],
+)
+def test_only_frames_are_seen_larger_and_only_as_far_as_they_have_pixels(
+    model_px: tuple[int, int],
+    frame_px: tuple[int, int],
+    options: dict[str, tuple[float]],
+    still: bool,
+    seen_px: tuple[int, int],
+) -> None:
+    backbone = BackboneConfig(weights="none", blocks=(0,))
+    config = SegmenterConfig(
+        architecture="linear", height_px=model_px[0], width_px=model_px[1], backbone=backbone
+    )
+    finder = ObjectFinder(
+        segmenter=build_segmenter(config), frame_scale=1.44, refine=RefineConfig(method="none"), **options
+    )
+    (output,) = finder.predict(
+        [images(1, *frame_px)[0].permute(1, 2, 0).contiguous().numpy()],
+        decision=None if still else finder.decide_by_anchors([]),
+        features="deepest",
+    )
+    assert output.features.shape[1:] == (seen_px[0] // 14, seen_px[1] // 14)

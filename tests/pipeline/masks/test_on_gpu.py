@@ -22,11 +22,13 @@ from gwm.formats.masks import MaskRow
 from gwm.formats.record import read_record
 from gwm.formats.rle import decode_mask
 from gwm.masks.chunks import MaskedChunk
+from gwm.masks.inference import predictor_of
 from gwm.masks.load_chunk import LoadChunk
 from gwm.masks.segment_images import RefineMasks, SegmentImages
 from gwm.resume.units import Failure
 from gwm_model import ObjectFinder, save_segmenter
 from gwm_model.config import BackboneConfig, RefineConfig, SegmenterConfig
+from gwm_model.devices.plan import ON_GPU
 from gwm_model.networks.segmenter import Segmenter
 from gwm_model.postprocessing import carrying
 from tests.helpers.pretended_gpu import pretended_gpu
@@ -35,6 +37,7 @@ from tests.helpers.stages import StagesOfSegment
 CONFIG = SegmenterConfig(
     architecture="linear", height_px=56, width_px=84, backbone=BackboneConfig(weights="none", blocks=(0,))
 )
+GPU_SCALES = (ON_GPU.frame_scale,)
 
 
 def picture(number: int, size_px: tuple[int, int] = (112, 168)) -> np.ndarray:
@@ -159,7 +162,7 @@ def test_every_frame_is_refined_on_the_gpu_and_no_flow_is_computed(
     (chunk,), waits = on_gpu(stages, config_of(stages, "cuda", fast_path=False))
     assert isinstance(chunk, MaskedChunk)
     assert sum(waits.values()) == 3
-    assert_alike(chunk.masks, rows_on_cpu(stages, every_frame=True, fast_path=False))
+    assert_alike(chunk.masks, rows_on_cpu(stages, every_frame=True, fast_path=False, input_scales=GPU_SCALES))
 
 
 @pytest.mark.usefixtures("has_gpu")
@@ -213,3 +216,25 @@ def test_an_output_keeps_its_keyframes_or_lack_of_them_on_any_device(
     assert (resumed.config.every_frame, resumed.unit_fingerprint) == (every_frame, begun.unit_fingerprint)
     with pytest.raises(GwmError, match="was made with every_frame="):
         stages.job(replace(config, every_frame=not every_frame))
+
+
+@pytest.mark.usefixtures("has_gpu")
+@pytest.mark.parametrize(
+    ("first", "then", "scales", "frame_scale"),
+    [("cuda", "cpu", None, ON_GPU.frame_scale), ("cpu", "cuda", None, 1), ("cuda", "cuda", (1.0,), 1)],
+)
+def test_an_output_keeps_the_size_of_its_frames_on_any_device(
+    first: str, then: str, scales: tuple[float] | None, frame_scale: float, stages: StagesOfSegment
+) -> None:
+    write_video(stages.folder / "videos/v.mp4", np.stack([picture(0)] * 2))
+    config = config_of(stages, first, fast_path=False, input_scales=scales)
+    begun = stages.job(config)
+    assert read_record(config.output).values.get("frame_scale", 1) == frame_scale
+    resumed = stages.job(replace(config, device=then))
+    assert resumed.unit_fingerprint == begun.unit_fingerprint
+    assert predictor_of(resumed, "cpu", 1).frame_scale == frame_scale
+    if frame_scale > 1:
+        with pytest.raises(
+            GwmError, match="was made without input_scales, so that a GPU saw its frames larger"
+        ):
+            stages.job(replace(config, input_scales=(1.0,)))
