@@ -10,7 +10,7 @@ import torch
 
 from gwm_model.postprocessing import redrawing
 from gwm_model.postprocessing.components import iou
-from gwm_model.postprocessing.sam import QUICK_SIDE_PX, Sam
+from gwm_model.postprocessing.sam import Sam
 from tests.helpers.pretended_gpu import pretended_gpu
 
 pytestmark = pytest.mark.slow
@@ -28,7 +28,7 @@ def discs(centres: list[tuple[int, int]], radius_px: int) -> np.ndarray:
 def test_each_image_of_a_batch_gets_the_edges_of_its_own_objects(
     device: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(redrawing, "load_sam", lambda where: Sam(where, QUICK_SIDE_PX))
+    monkeypatch.setattr(redrawing, "load_sam", Sam)  # the loaded one would stay on the pretended GPU
     centres = [[(50, 50), (170, 90)], [], [(110, 70)]]
     truth = np.stack([discs(own, RADIUS_PX) for own in centres])
     too_small = np.stack([discs(own, RADIUS_PX - 3) for own in centres])
