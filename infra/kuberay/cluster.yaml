@@ -1,5 +1,5 @@
 # A Ray cluster that grows and shrinks by itself: a head, up to 24 CPU machines and up to 8 GPU machines.
-# Eight L4 GPUs need at least 42 cores to stay busy with images, and each H200 at least 35 (infra/guides/speed.md, extrapolated).
+# infra/guides/speed.md says how many cores keep a GPU busy.
 # `gwm submit` sends jobs to it. The jobs beside this file bring the same cluster of their own.
 #   kubectl create secret generic gwm-storage --from-env-file=storage.env && kubectl apply -f infra/kuberay/cluster.yaml
 # The images hold all default weights in /opt/weights (HF_HOME and TORCH_HOME), so no pod needs the Hugging Face hub.

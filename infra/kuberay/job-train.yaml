@@ -1,4 +1,4 @@
-# Flow shards -> segmenter, on one GPU: several would be slower, as only a single one runs a step without waiting for the CPU.
+# Flow shards -> segmenter, on one GPU.
 # The CPU machines first compute the backgrounds for the pseudo-labels.
 # A cluster is made for the job and removed after it; all that a rerun needs is in the bucket.
 #   kubectl apply -f infra/kuberay/job-train.yaml && kubectl wait --timeout=24h --for=jsonpath='{.status.jobStatus}'=SUCCEEDED rayjob/gwm-train

@@ -565,7 +565,7 @@ class SegmentConfig:
     refine: RefineConfig = RefineConfig()
     min_object_score: float | None = None
     """Images with a lower object_score, 0 to 1, get an empty mask. The report of gwm train suggests a value."""
-    input_scales: tuple[float, ...] | None = None
+    input_scales: tuple[float, ...] = ()
     """The network sees an image at its own input size times each of these; the logits are averaged. The default is 1,
     but a GPU sees video frames up to 1.44 times as wide. An output keeps that choice on any device."""
     batch_size: int | None = None
@@ -729,7 +729,7 @@ class EvaluateConfig:
     """official (given binary masks), label_free, paper (ground truth picks the cluster, per frame), or oracle."""
     merge: MergeConfig = MergeConfig()
     refine: RefineConfig = RefineConfig()
-    input_scales: tuple[float, ...] | None = None
+    input_scales: tuple[float, ...] = ()
     """With model: the scales at which the network sees an image, as in gwm segment, and by default the same."""
     tiles: int | None = None
     """With model: also look at N x N overlapping tiles of each image, as in gwm segment, and by default as
@@ -867,8 +867,6 @@ def _check_tiles(tiles: int | str | None) -> None:
     )
 
 
-def _check_scales(scales: tuple[float, ...] | None) -> None:
-    if scales is None:
-        return
-    fits = bool(scales) and all(0 < scale <= LARGEST_SCALE for scale in scales)
+def _check_scales(scales: tuple[float, ...]) -> None:
+    fits = all(0 < scale <= LARGEST_SCALE for scale in scales)
     require(fits, f"input_scales must be numbers above 0 and up to {LARGEST_SCALE:g}, not {list(scales)}")

@@ -128,8 +128,8 @@ IN    a video, a folder or a bucket (s3://...) of them, a pattern in quotes
       ('videos/*.mp4'), archives (.tar, .zip) or lists (.txt, .csv)
 OUT   a folder or bucket for the flow; default: IN-flow
 
-This is the most expensive job: a frame takes about a second on a CPU, while a
-GPU computes hundreds a second. Rerun the command to resume or to add videos.
+This is the most expensive job: a frame takes a second or more on a CPU, and far
+less on a GPU. Rerun the command to resume or to add videos.
 
 Common options:
   max_frames=160000       the frame budget, which is spread over the videos;

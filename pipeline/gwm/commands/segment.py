@@ -255,7 +255,7 @@ def obtain_model(run: Run, plan: SegmentPlan) -> tuple[Job[SegmentConfig], dict[
     learned, summary = learn(run, plan.learning, train_first_cameras(run, plan, plan.learning))
     if learned.logits:
         write_cached_logits(own_model(config), learned.logits)
-    model = replace(cast("Model", learned.model), scale=max(config.input_scales or [1.0]))
+    model = replace(cast("Model", learned.model), scale=max(config.input_scales, default=1.0))
     job = job_with_model(config, plan.inputs, model, plan.contents)
     run.continue_with(job)
     return job, {key: summary[key] for key in ("registered_as", "registration_error") if key in summary}

@@ -114,8 +114,8 @@ def fingerprint(config: object) -> str:
 def result_values(config: object) -> dict[str, Scalar]:
     """Returns the flattened options that determine a result."""
     values = flatten(config)
-    if "input_scales" in values:  # what a device adds to the default is recorded beside it
-        values["input_scales"] = values["input_scales"] or "[1.0]"
+    if values.get("input_scales") == "[]":
+        values["input_scales"] = "[1.0]"  # what a GPU adds to this default is recorded beside it
     kept = values.items() - {**NEUTRAL, **({} if "videos" in values else NEUTRAL_BESIDE_FLOW)}.items()
     kept -= {("tiles", None), ("every_frame", None)}
     if values.get("decode.roi") or values.get("decode.ignore"):

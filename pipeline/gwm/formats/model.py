@@ -89,12 +89,12 @@ class Model:
     _opened: "Predictor | None" = field(default=None, compare=False, repr=False)
 
     @staticmethod
-    def open(url: str, scales: Sequence[float] | None = None, *, has_served: bool = False) -> "Model":
+    def open(url: str, scales: Sequence[float] = (), *, has_served: bool = False) -> "Model":
         """Opens a model folder, to run at its input size times `scales`. Raises GwmError if it has no usable model.
 
         With `has_served` (the model was used before), it is loaded lazily, because a rerun may have nothing to do.
         """
-        path, scale = storage.absolute(url), max(scales or [1.0])  # workers have other folders
+        path, scale = storage.absolute(url), max(scales, default=1.0)  # workers have other folders
         if has_served and all(Path(path, name).is_file() for name in (CONFIG_FILE, WEIGHTS_FILE)):
             return Model(url=path, sha256=_sha256(Path(path)), scale=scale)
         predictor, capabilities, sha256 = _load(url)

@@ -49,7 +49,7 @@ IN_WORDS = {
     "initial_model_sha256": "from another model",
     "flow_content": "with other flow",
     OWN_NETWORK_KEY: "with another flow network, or with other weights",
-    FRAME_SCALE_KEY: "without input_scales, so that a GPU saw its frames larger",
+    FRAME_SCALE_KEY: "at the larger scale that a GPU gives frames by default",
     "regions": "with another decode.roi or decode.ignore",
     "examples_sha256": "with other examples, or without any",
 }

@@ -88,8 +88,8 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, without_ray: None) -
         (tmp_path / name).mkdir()
     shutil.copytree(LATEST / "flow", tmp_path / "flow")
     shutil.copytree(RELEASED / "model", tmp_path / "model")
-    record = json.loads((tmp_path / "model/dataset.json").read_text()) | {"schema_version": FORMAT_VERSION}
-    (tmp_path / "model/dataset.json").write_text(json.dumps(record))  # so that gwm train may go on in it
+    for record in tmp_path.glob("*/dataset.json"):  # so that gwm prepare and gwm train may go on in these
+        record.write_text(json.dumps(json.loads(record.read_text()) | {"schema_version": FORMAT_VERSION}))
     shutil.copytree(RELEASED / "truth", tmp_path / "ECSSD")
     shutil.copy(RELEASED / "photos/apple.jpg", tmp_path / "photos/a.jpg")
     for name in ("holiday.mp4", "videos/holiday.mp4"):

@@ -85,7 +85,7 @@ def test_models_that_are_missing_or_wrong_are_one_sentence(tiny_model, tmp_path)
         open_predictor(config(merge=merge), Model.open(tiny_model), "cpu")
 
 
-@pytest.mark.parametrize("scales", [(), (0.0,), (1.0, 5.0)])
+@pytest.mark.parametrize("scales", [(0.0,), (1.0, 5.0)])
 def test_scales_that_mean_nothing_are_refused(scales):
     with pytest.raises(ValueError, match=r"input_scales must be numbers above 0 and up to 4, not \["):
         config(input_scales=scales)

@@ -221,10 +221,10 @@ def test_an_output_keeps_its_keyframes_or_lack_of_them_on_any_device(
 @pytest.mark.usefixtures("has_gpu")
 @pytest.mark.parametrize(
     ("first", "then", "scales", "frame_scale"),
-    [("cuda", "cpu", None, ON_GPU.frame_scale), ("cpu", "cuda", None, 1), ("cuda", "cuda", (1.0,), 1)],
+    [("cuda", "cpu", (), ON_GPU.frame_scale), ("cpu", "cuda", (), 1), ("cuda", "cuda", (1.0,), 1)],
 )
 def test_an_output_keeps_the_size_of_its_frames_on_any_device(
-    first: str, then: str, scales: tuple[float] | None, frame_scale: float, stages: StagesOfSegment
+    first: str, then: str, scales: tuple[float, ...], frame_scale: float, stages: StagesOfSegment
 ) -> None:
     write_video(stages.folder / "videos/v.mp4", np.stack([picture(0)] * 2))
     config = config_of(stages, first, fast_path=False, input_scales=scales)
@@ -234,7 +234,5 @@ def test_an_output_keeps_the_size_of_its_frames_on_any_device(
     assert resumed.unit_fingerprint == begun.unit_fingerprint
     assert predictor_of(resumed, "cpu", 1).frame_scale == frame_scale
     if frame_scale > 1:
-        with pytest.raises(
-            GwmError, match="was made without input_scales, so that a GPU saw its frames larger"
-        ):
+        with pytest.raises(GwmError, match="was made at the larger scale that a GPU gives frames"):
             stages.job(replace(config, input_scales=(1.0,)))
