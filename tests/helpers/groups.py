@@ -83,22 +83,49 @@ VARIANTS = (
 )
 """How the paths of the applications' files begin. `holds_variants` has the exceptions."""
 
+REPETITIONS = (
+    "pipeline/cli/test_completion.py",
+    "pipeline/cli/test_shared_outputs.py",
+    "pipeline/end_to_end/test_paper_on_cpu.py",
+    "pipeline/end_to_end/test_provenance.py",
+    "pipeline/engine/test_histories.py",
+    "pipeline/engine/test_watch.py",
+    "pipeline/flow/test_flow_files.py",
+    "pipeline/formats/test_ownership.py",
+    "pipeline/formats/test_plain_names.py",
+    "pipeline/formats/test_repeats.py",
+    "pipeline/formats/test_users_files.py",
+    "pipeline/inputs/test_animations.py",
+    "pipeline/inputs/test_hostile_documents.py",
+    "pipeline/inputs/test_listed_members.py",
+    "pipeline/inputs/test_published.py",
+    "pipeline/inputs/test_sandbox.py",
+    "pipeline/inputs/test_web.py",
+    "pipeline/io/test_bad_storage.py",
+    "pipeline/io/test_retries.py",
+    "pipeline/masks/test_head_on_frames.py",
+    "pipeline/masks/test_without_anchors.py",
+    "pipeline/media/test_stacks.py",
+    "pipeline/resume/test_moves.py",
+    "pipeline/resume/test_other_weights.py",
+    "pipeline/resume/test_sequences.py",
+    "pipeline/training/test_interruptions.py",
+    "pipeline/training/test_new_scenes.py",
+    "pipeline/training/test_right_object.py",
+    "pipeline/training/test_shapes.py",
+)
+"""The files that run a job again and again: with other inputs or models, under faults, or after random histories."""
+
 PROVE_SHARED_CODE = (
     "pipeline/adaptation/test_examples.py",
     "pipeline/extras/distill/detector/test_compact_parts.py",
     "pipeline/extras/distill/detector/test_light_network.py",
-    "pipeline/extras/distill/detector/test_motion.py",
     "pipeline/extras/distill/detector/test_scaling.py",
-    "pipeline/extras/distill/test_distill.py",
     "pipeline/extras/distill/test_familiarity.py",
-    "pipeline/extras/distill/test_without_teacher.py",
     "pipeline/extras/evaluate/test_class_scores.py",
     "pipeline/extras/evaluate/test_datasets.py",
     "pipeline/extras/recordings/algorithms/cameras/test_views.py",
-    "pipeline/extras/recordings/test_long_videos.py",
-    "pipeline/extras/recordings/test_one_clock.py",
     "pipeline/extras/recordings/test_time_of_day.py",
-    "pipeline/extras/render/test_originals.py",
 )
 """The applications' files that hold no variants: they are quick, and alone reach some code outside extras/."""
 
@@ -106,8 +133,6 @@ FIRST = (
     "infra/test_architecture.py",
     "pipeline/end_to_end/",
     "pipeline/extras/recordings/",
-    "pipeline/formats/test_users_files.py",
-    "pipeline/resume/test_sequences.py",
     "pipeline/training/",
     "released/",
 )
@@ -116,7 +141,7 @@ FIRST = (
 
 def holds_variants(file: str) -> bool:
     """Whether a file's tests are variants unless they are marked `smoke`."""
-    return file.startswith(VARIANTS) and file not in PROVE_SHARED_CODE
+    return file.startswith(VARIANTS + REPETITIONS) and file not in PROVE_SHARED_CODE
 
 
 def slow_groups_of(file: str) -> list[str]:

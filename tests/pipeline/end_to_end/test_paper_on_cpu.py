@@ -63,6 +63,7 @@ def small_model(rendered_flow: str, dinov2_weights: str, tmp_path_factory: pytes
 FROM_SCRATCH = "segmenter.architecture=maskformer", "segmenter.num_masks=4", "segmenter.reduced_channels=auto"
 
 
+@pytest.mark.smoke
 def test_the_config_trains_a_maskformer_from_scratch_on_flow_alone(small_model: Path) -> None:
     segmenter = load_segmenter(small_model)
     assert (segmenter.config.architecture, segmenter.residual_head) == ("maskformer", None)

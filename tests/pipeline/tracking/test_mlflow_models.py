@@ -368,6 +368,7 @@ def test_a_package_under_another_name_is_not_pinned() -> None:
     assert _requirement("opencv-of-another-name") == "opencv-of-another-name"
 
 
+@pytest.mark.variant
 @pytest.mark.parametrize("key", ["initial_model_sha256", "model_sha256"])
 def test_an_alias_that_has_moved_is_named_with_the_version_that_goes_on(
     key: str, registry: Registry, tiny_model: str, tmp_path: Path
