@@ -19,15 +19,10 @@ from gwm_model.devices.transfer import download, upload, upload_numbers
 from gwm_model.networks.precision import autocast
 from gwm_model.postprocessing.colour_cut import PROBABILITY_MARGIN, Images, Plane
 from gwm_model.postprocessing.components import inner_points
-from gwm_model.postprocessing.sam import (
-    IMAGES_AT_ONCE,
-    PROMPTS_AT_ONCE,
-    QUICK_SIDE_PX,
-    Embedding,
-    Sam,
-    load_sam,
-)
+from gwm_model.postprocessing.sam import IMAGES_AT_ONCE, PROMPTS_AT_ONCE, Embedding, Sam, load_sam
 
+SIDE_PX = 768
+"""SAM's input size. It does as well as its full size in half of the time, and 512 would cost a point of J."""
 MIN_SHARE = 0.02
 """A component that is a smaller fraction of the mask than this is not redrawn."""
 MIN_IOU = 0.7
@@ -50,7 +45,7 @@ class _Component(NamedTuple):
 def redrawn(probability: Plane, images: Images, precision: Arithmetic = "float32") -> Plane:
     """Returns the mean of the given probabilities and SAM's masks. An image without a mask never reaches SAM."""
     (masks,) = download([probability[:, 0] > 0.5])
-    sam = load_sam(str(images.device), QUICK_SIDE_PX)
+    sam = load_sam(str(images.device), SIDE_PX)
     result = probability.clone()
     for some in in_lists(np.flatnonzero(masks.numpy().any((1, 2))), IMAGES_AT_ONCE[images.device.type]):
         rows = upload_numbers(some, images.device)

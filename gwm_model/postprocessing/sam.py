@@ -32,7 +32,7 @@ REVISION = "de431c4043854a71d8101e17995dfe596bf101a5"
 SIDE_PX = 1024
 """The input size at which SAM was trained."""
 QUICK_SIDE_PX = 512
-"""An input size that takes a fifth of the time, and suffices for crops and for redrawing a mask."""
+"""An input size that takes a fifth of the time, and suffices for crops."""
 FEATURE_STRIDES_PX = (4, 8, 16)
 """The strides of the image encoder's feature maps. Prompts are embedded on the last one."""
 IMAGES_AT_ONCE = {"cpu": 1, "cuda": 32}

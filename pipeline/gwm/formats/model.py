@@ -402,10 +402,11 @@ def check_finder(
     """
     check_refinement(config.refine)
     if config.refine.method == "sam2":
-        from gwm_model.postprocessing.sam import QUICK_SIDE_PX, load_sam
+        from gwm_model.postprocessing.redrawing import SIDE_PX
+        from gwm_model.postprocessing.sam import load_sam
 
         with as_gwm_error(ValueError):
-            load_sam("cpu", QUICK_SIDE_PX)
+            load_sam("cpu", SIDE_PX)
     if _uses_merger(config.merge, merges):
         _open_merger(config.merge, "cpu")
 
