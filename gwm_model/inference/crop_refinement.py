@@ -30,10 +30,11 @@ LARGEST_CROP = 0.5
 """Largest fraction of the image that a crop may cover to be worth its time."""
 LARGEST_CROP_BEFORE_REFINER = 0.3
 """Replaces LARGEST_CROP for still images that go on to the mask refiner."""
-STILL_CROP_WEIGHT = 0.45
-"""Weight of a still image's crop in the average. The first pass saw the whole image, so it wins where both are sure."""
-FRAME_CROP_WEIGHT = 0.6
-"""That of a frame's crop, which has more patches. With more weight, it costs single videos several points of J."""
+CROP_WEIGHT = 0.45
+"""Weight of the crop in the average. The first pass saw the whole image, so it wins where the two disagree."""
+DETAILED_CROP_WEIGHT = 0.6
+"""Replaces CROP_WEIGHT for frames with more pixels than the network's input. The crop of a smaller frame is blurred,
+and this weight would cost its objects several points of J."""
 MOST_CELLS = 4
 """Largest factor by which the first pass's grid is upsampled to merge in the crop's prediction."""
 
@@ -47,7 +48,7 @@ def refine_by_crops(
     predict: Callable[[Float[Tensor, "N 3 I J"]], Float[Tensor, "N i j"]],
     sizes_px: Sequence[tuple[int, int]],
     largest: float = LARGEST_CROP,
-    weight: float = STILL_CROP_WEIGHT,
+    weight: float = CROP_WEIGHT,
 ) -> list[Part]:
     """Refines the probability maps of small objects by running `predict` on a crop around each and averaging.
 

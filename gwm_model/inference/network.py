@@ -10,6 +10,7 @@ Commands, servers and the Python interface run it on every device, and an export
 the host waits for the boxes of the crops, and for the size of the cut's graph.
 """
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -23,11 +24,11 @@ from gwm_model.config import RefineConfig
 from gwm_model.devices.plan import Arithmetic
 from gwm_model.inference.crop_refinement import (
     CROP_SCALE,
-    FRAME_CROP_WEIGHT,
+    CROP_WEIGHT,
+    DETAILED_CROP_WEIGHT,
     FRAME_SHAPES,
     LARGEST_CROP,
     LARGEST_CROP_BEFORE_REFINER,
-    STILL_CROP_WEIGHT,
     STILL_SHAPES,
     refine_by_crops,
 )
@@ -159,7 +160,8 @@ class MaskNetwork:
         largest = (
             LARGEST_CROP_BEFORE_REFINER if still and self.refine.uses_decoder(still=True) else LARGEST_CROP
         )
-        weight = STILL_CROP_WEIGHT if still else FRAME_CROP_WEIGHT
+        has_more_detail = pictures.shape[2] * pictures.shape[3] > math.prod(self.segmenter.input_size())
+        weight = DETAILED_CROP_WEIGHT if has_more_detail and not still else CROP_WEIGHT
         return refine_by_crops(coarse, pictures, predict, sizes_px, largest, weight)
 
     def refined(self, parts: Sequence[Part], batch: Batch) -> Float[Tensor, "B H W"]:

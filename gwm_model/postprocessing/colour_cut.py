@@ -24,9 +24,9 @@ Plane = Float[Tensor, "B 1 H W"]
 ALL_STEPS = RefineConfig()
 PROBABILITY_MARGIN = 1e-3
 """Probabilities stay this far from 0 and 1: their logits are finite, and their mean with a mask is never one half."""
-DOUBT = 0.07
+DOUBT = 0.15
 """A pixel whose probability is within this of 0 or 1 keeps its label in the graph cut."""
-NETWORK_WEIGHT = 1.4
+NETWORK_WEIGHT = 2.0
 """Weight of the network's log-odds in the unary term, relative to the colour model's log-odds."""
 LINK_COST = 8.0
 """The cost of separating neighbours of one colour."""

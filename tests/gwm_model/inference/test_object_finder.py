@@ -9,6 +9,7 @@ from gwm_model import ObjectFinder, choose_foreground, merge_regions
 from gwm_model.config import BackboneConfig, MergeConfig, RefineConfig, SegmenterConfig
 from gwm_model.images import anchor_positions, digest_of
 from gwm_model.inference.merge import merge_by_border
+from gwm_model.inference.network import MaskNetwork
 from gwm_model.inference.region_merger import RegionMerger
 from gwm_model.networks.backbone import load_backbone
 from gwm_model.networks.heads import joined
@@ -244,3 +245,17 @@ def test_only_frames_are_seen_larger_and_only_as_far_as_they_have_pixels(
         features="deepest",
     )
     assert output.features.shape[1:] == (seen_px[0] // 14, seen_px[1] // 14)
+
+
+@pytest.mark.parametrize(("frame_px", "crop_wins"), [((112, 168), True), ((56, 84), False)])
+def test_a_frames_crop_overrules_the_first_pass_only_if_it_shows_more(
+    frame_px: tuple[int, int], crop_wins: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    backbone = BackboneConfig(weights="none", blocks=(0,))
+    config = SegmenterConfig(architecture="linear", height_px=56, width_px=84, backbone=backbone)
+    finder = ObjectFinder(segmenter=build_segmenter(config))
+    coarse = torch.zeros(1, 16, 24)
+    coarse[:, 6:10, 10:14] = 1
+    monkeypatch.setattr(MaskNetwork, "coarse", lambda *_: torch.zeros(1, 16, 16))
+    (part,) = finder.network.closer(coarse, images(1, *frame_px) / 255, finder.decide_by_anchors([]))
+    assert (part.maps.max() < 0.5) == crop_wins
