@@ -79,8 +79,8 @@ class ObjectFinder(VideoPredictor):
     frame_scale: float = 1.0
     """Unless `input_scales` are given, video frames are seen up to so many times as wide as the default input.
 
-    None is seen larger than it is, which would lose parts of close objects. Models that were fitted to examples have
-    chosen their size, and those whose regions are merged keep the one of their training.
+    None is seen larger than it is, which would lose parts of close objects. Only the default head gains by this: the
+    built-in model does not, and one that was fitted to examples has chosen its size.
     """
 
     def __post_init__(self) -> None:
@@ -171,7 +171,9 @@ class ObjectFinder(VideoPredictor):
     def _for_frames_like(self, frame: Image) -> Self:
         """Returns this finder with the input scale that `frame_scale` gives frames of this size."""
         segmenter = self.segmenter
-        keeps_size = segmenter.supervision is not None or self.needs_anchors
+        keeps_size = (
+            segmenter.residual_head is None or segmenter.supervision is not None or self.needs_anchors
+        )
         if keeps_size or tuple(self.input_scales) != (1.0,):
             return self
         usual = SegmenterConfig()

@@ -567,7 +567,7 @@ class SegmentConfig:
     """Images with a lower object_score, 0 to 1, get an empty mask. The report of gwm train suggests a value."""
     input_scales: tuple[float, ...] = ()
     """The network sees an image at its own input size times each of these; the logits are averaged. The default is 1,
-    but a GPU sees video frames up to 1.44 times as wide. An output keeps that choice on any device."""
+    but on a GPU, a trained model sees video frames up to 1.44 times as wide. An output keeps that on any device."""
     batch_size: int | None = None
     """Images in one forward pass; by default 2 on CPUs and 128 on a GPU."""
     precision: InferencePrecision = "auto"

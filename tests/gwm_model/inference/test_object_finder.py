@@ -1,4 +1,5 @@
 from dataclasses import replace
+from typing import Any
 
 import numpy as np
 import pytest
@@ -215,29 +216,28 @@ def test_known_photographs_do_not_pass_the_network_again(monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize(
-    ("model_px", "frame_px", "options", "still", "seen_px"),
+    ("model", "frame_px", "scales", "still", "seen_px"),
     [
-        ((252, 448), (480, 854), {}, False, (364, 644)),
-        ((252, 448), (480, 854), {}, True, (252, 448)),
-        ((252, 448), (308, 546), {}, False, (308, 546)),
-        ((252, 448), (180, 320), {}, False, (252, 448)),
-        ((364, 644), (480, 854), {}, False, (364, 644)),
-        ((252, 448), (480, 854), {"input_scales": (0.5,)}, False, (126, 224)),
+        ({}, (480, 854), (1.0,), False, (364, 644)),
+        ({}, (480, 854), (1.0,), True, (252, 448)),
+        ({}, (308, 546), (1.0,), False, (308, 546)),
+        ({}, (180, 320), (1.0,), False, (252, 448)),
+        ({}, (480, 854), (0.5,), False, (126, 224)),
+        ({"height_px": 364, "width_px": 644}, (480, 854), (1.0,), False, (364, 644)),
+        ({"architecture": "linear"}, (480, 854), (1.0,), False, (252, 448)),
     ],
 )
 def test_only_frames_are_seen_larger_and_only_as_far_as_they_have_pixels(
-    model_px: tuple[int, int],
+    model: dict[str, Any],
     frame_px: tuple[int, int],
-    options: dict[str, tuple[float]],
+    scales: tuple[float],
     still: bool,
     seen_px: tuple[int, int],
 ) -> None:
     backbone = BackboneConfig(weights="none", blocks=(0,))
-    config = SegmenterConfig(
-        architecture="linear", height_px=model_px[0], width_px=model_px[1], backbone=backbone
-    )
+    segmenter = build_segmenter(SegmenterConfig(backbone=backbone, **{"architecture": "residual"} | model))
     finder = ObjectFinder(
-        segmenter=build_segmenter(config), frame_scale=1.44, refine=RefineConfig(method="none"), **options
+        segmenter=segmenter.eval(), frame_scale=1.44, input_scales=scales, refine=RefineConfig(method="none")
     )
     (output,) = finder.predict(
         [images(1, *frame_px)[0].permute(1, 2, 0).contiguous().numpy()],

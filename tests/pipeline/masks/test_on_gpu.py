@@ -37,7 +37,6 @@ from tests.helpers.stages import StagesOfSegment
 CONFIG = SegmenterConfig(
     architecture="linear", height_px=56, width_px=84, backbone=BackboneConfig(weights="none", blocks=(0,))
 )
-GPU_SCALES = (ON_GPU.frame_scale,)
 
 
 def picture(number: int, size_px: tuple[int, int] = (112, 168)) -> np.ndarray:
@@ -162,7 +161,7 @@ def test_every_frame_is_refined_on_the_gpu_and_no_flow_is_computed(
     (chunk,), waits = on_gpu(stages, config_of(stages, "cuda", fast_path=False))
     assert isinstance(chunk, MaskedChunk)
     assert sum(waits.values()) == 3
-    assert_alike(chunk.masks, rows_on_cpu(stages, every_frame=True, fast_path=False, input_scales=GPU_SCALES))
+    assert_alike(chunk.masks, rows_on_cpu(stages, every_frame=True, fast_path=False))
 
 
 @pytest.mark.usefixtures("has_gpu")
