@@ -3,8 +3,8 @@
 The network's patches are coarse for an object that leaves much of the image empty. Both predictions are averaged, on a
 grid that is fine enough for the second one. Crops are stretched to a few shapes, so that they share their passes.
 
-The first pass keeps its size, because a smaller one loses objects. A crop around a large object, or one for each of
-several, gains too little for its time.
+A smaller first pass would save time, but loses objects. A crop around a large object, or one for each of several
+objects, gains too little for its time.
 """
 
 from collections.abc import Callable, Iterator, Sequence

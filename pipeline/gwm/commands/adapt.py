@@ -44,7 +44,8 @@ def _leave_finished(job: Job[AdaptConfig]) -> dict[str, Any]:
     ownership.delete_temporary_files(url, ADAPTATION)  # a run that was killed at its very end has left them
     validation = read_validation(url)
     with reopened(job) as logger:
-        model, warning = Model.open(url, has_served=True), validation.get("warning", "")
+        model = Model.open(url, has_served=True)
+        warning = validation.get("warning", "")
         stored = store_model(logger, model, job.config.tracking, 0, is_new=False, warning=warning)
         summary = summary_of(job, counts={"skipped": 1}, seconds={"total": 0.0}, **validation, **stored)
         logger.log_result(summary)
