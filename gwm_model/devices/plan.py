@@ -45,7 +45,7 @@ ON_GPU = DevicePlan(
     batch_pairs=64,
     precisions=("bfloat16", "float16", "float32"),
     sees_every_frame=True,  # the flow that carries masks would take a core far longer than the network takes a GPU
-    frame_scale=1.44,  # 1.9 gains one more point of J, for more than twice the work
+    frame_scale=1.0,  # 1.44 gains two points of J on DAVIS, but loses parts of close objects at the border
     flow_updates=12,  # to choose the unsettled cells, the host would wait for the GPU in every update
     channel_multiple=8,  # tensor cores take eight channels of 16 bits at once
 )

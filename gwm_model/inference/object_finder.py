@@ -79,8 +79,8 @@ class ObjectFinder(VideoPredictor):
     frame_scale: float = 1.0
     """Unless `input_scales` are given, video frames are seen up to so many times as wide as the default input.
 
-    A frame is never enlarged beyond its own pixels, because some small videos lose much by that. Only the default head
-    takes this scale: the built-in model gains nothing by it, and one that was fitted to examples has chosen its size.
+    A frame is never enlarged beyond its own pixels. Only the default head takes this scale: the built-in model gains
+    nothing by it, and one that was fitted to examples has chosen its size.
     """
 
     def __post_init__(self) -> None:

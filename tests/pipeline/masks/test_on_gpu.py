@@ -220,11 +220,17 @@ def test_an_output_keeps_its_keyframes_or_lack_of_them_on_any_device(
 @pytest.mark.usefixtures("has_gpu")
 @pytest.mark.parametrize(
     ("first", "then", "scales", "frame_scale"),
-    [("cuda", "cpu", (), ON_GPU.frame_scale), ("cpu", "cuda", (), 1), ("cuda", "cuda", (1.0,), 1)],
+    [("cuda", "cpu", (), 1.44), ("cpu", "cuda", (), 1), ("cuda", "cuda", (1.0,), 1)],
 )
 def test_an_output_keeps_the_size_of_its_frames_on_any_device(
-    first: str, then: str, scales: tuple[float, ...], frame_scale: float, stages: StagesOfSegment
+    first: str,
+    then: str,
+    scales: tuple[float, ...],
+    frame_scale: float,
+    stages: StagesOfSegment,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    monkeypatch.setattr("gwm_model.devices.plan.ON_GPU", replace(ON_GPU, frame_scale=1.44))
     write_video(stages.folder / "videos/v.mp4", np.stack([picture(0)] * 2))
     config = config_of(stages, first, fast_path=False, input_scales=scales)
     begun = stages.job(config)
