@@ -26,6 +26,9 @@ OPSET = 20
 EXAMPLES = 2
 """Size of the example batch: torch.export would take a batch of one for a constant."""
 
+LARGEST_BATCH = 65535
+"""The limit of some CUDA kernels. A program cannot be exported on a GPU unless it declares this."""
+
 
 class ObjectNetwork(nn.Module):
     """Resized images of any aspect ratio -> probabilities of the K regions on the network's grid, and of the object.
@@ -63,7 +66,7 @@ def export_program(segmenter: Segmenter) -> ExportedProgram:
     network = ObjectNetwork(segmenter).eval()
     device = next(segmenter.parameters()).device
     images = torch.zeros(EXAMPLES, 3, *segmenter.input_size(), dtype=torch.uint8, device=device)
-    axes = {0: Dim("batch", min=1), 2: Dim.AUTO, 3: Dim.AUTO}
+    axes = {0: Dim("batch", min=1, max=LARGEST_BATCH), 2: Dim.AUTO, 3: Dim.AUTO}
     with torch.no_grad():
         return torch.export.export(network, (images,), dynamic_shapes={INPUT: axes})
 
