@@ -1,6 +1,6 @@
 """What gwm chooses by the kind of device. This module needs no torch, because commands plan without it.
 
-Keyframes, the size of frames and RAFT's updates change results, so an output records them, and keeps them on any
+Keyframes, the size of crops and RAFT's updates change results, so an output records them, and keeps them on any
 device. Batches and precision change only the rounding, and follow the device on which a run computes.
 """
 
@@ -23,8 +23,8 @@ class DevicePlan:
     """The precisions of inference, the fastest first. The first that suits the hardware and the network is taken."""
     sees_every_frame: bool
     """Whether the network sees every frame of a video, and not only keyframes."""
-    frame_scale: float
-    """The network sees a video's frames up to so many times as wide as still images; see `ObjectFinder.frame_scale`."""
+    crop_scale: float
+    """The network sees the crops of a video's frames so many times as wide as the frames; see `MaskNetwork`."""
     flow_updates: int | Literal["auto"]
     """The number of RAFT's updates; `auto` updates each part of a frame until it has settled."""
     channel_multiple: int
@@ -36,7 +36,7 @@ ON_CPU = DevicePlan(
     batch_pairs=8,
     precisions=("int8", "bfloat16", "float32"),
     sees_every_frame=False,
-    frame_scale=1.0,
+    crop_scale=1.0,
     flow_updates="auto",
     channel_multiple=1,
 )
@@ -45,7 +45,7 @@ ON_GPU = DevicePlan(
     batch_pairs=64,
     precisions=("bfloat16", "float16", "float32"),
     sees_every_frame=True,  # the flow that carries masks would take a core far longer than the network takes a GPU
-    frame_scale=1.0,  # 1.44 gains two points of J on DAVIS, but loses parts of close objects at the border
+    crop_scale=1.44,  # at 1.9, as many videos lose as gain
     flow_updates=12,  # to choose the unsettled cells, the host would wait for the GPU in every update
     channel_multiple=8,  # tensor cores take eight channels of 16 bits at once
 )

@@ -3,8 +3,8 @@
 The network's patches are coarse for an object that leaves much of the image empty. Both predictions are averaged, on a
 grid that is fine enough for the second one. Crops are stretched to a few shapes, so that they share their passes.
 
-A smaller first pass would save time, but loses objects. A crop around a large object, or one for each of several
-objects, gains too little for its time.
+A smaller first pass would save time, but loses objects. At the first pass's size, a crop around a large object, or one
+for each of several objects, gains too little for its time.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -20,8 +20,8 @@ from gwm_model.inference.parts import Part, Rows, rows_of
 
 MARGIN = 0.3
 """Fraction of the object's height and width that is added on each side."""
-CROP_SCALE = 0.7
-"""Input scale for crops of still images, which do as well with half of the patches; video crops use full scale."""
+STILL_CROP_SCALE = 0.7
+"""Input scale for crops of still images, which do as well with half of the patches."""
 STILL_SHAPES = (1.0,)
 """The ratios of height to width in which the network sees the crops of still images."""
 FRAME_SHAPES = (2 / 5, 2 / 3, 1.0, 3 / 2, 5 / 2)

@@ -23,12 +23,12 @@ from torch import Tensor
 from gwm_model.config import RefineConfig
 from gwm_model.devices.plan import Arithmetic
 from gwm_model.inference.crop_refinement import (
-    CROP_SCALE,
     CROP_WEIGHT,
     DETAILED_CROP_WEIGHT,
     FRAME_SHAPES,
     LARGEST_CROP,
     LARGEST_CROP_BEFORE_REFINER,
+    STILL_CROP_SCALE,
     STILL_SHAPES,
     refine_by_crops,
 )
@@ -94,6 +94,11 @@ class MaskNetwork:
     refiner: MaskRefiner
     refine: RefineConfig
     input_scales: Sequence[float] = (1.0,)
+    crop_scale: float = 1.0
+    """The crops of frames are seen so many times as wide as the frames. Above 1, objects of any size get a crop.
+
+    The first pass keeps its size, because a larger one loses parts of close objects at the border.
+    """
     precision: Arithmetic = "float32"
     cuts_frames: bool = True
     """Whether the guided filter and the cut run here. The masks of keyframes are carried before these."""
@@ -149,7 +154,7 @@ class MaskNetwork:
     ) -> list[Part]:
         """Refines the probabilities of small objects by a second pass on crops."""
         still = decision is None
-        scales = [(CROP_SCALE if still else 1.0) * scale for scale in self.input_scales]
+        scales = [(STILL_CROP_SCALE if still else self.crop_scale) * scale for scale in self.input_scales]
         of_crops = replace(self, input_scales=scales)
 
         def predict(crops: Images) -> Tensor:
@@ -157,9 +162,10 @@ class MaskNetwork:
 
         inputs = self.segmenter.inputs(max(scales))
         sizes_px = [*map(inputs.for_shape, STILL_SHAPES if still else FRAME_SHAPES)]
-        largest = (
-            LARGEST_CROP_BEFORE_REFINER if still and self.refine.uses_decoder(still=True) else LARGEST_CROP
-        )
+        if still:
+            largest = LARGEST_CROP_BEFORE_REFINER if self.refine.uses_decoder(still=True) else LARGEST_CROP
+        else:
+            largest = 1.0 if self.crop_scale > 1 else LARGEST_CROP
         has_more_detail = pictures.shape[2] * pictures.shape[3] > math.prod(self.segmenter.input_size())
         weight = DETAILED_CROP_WEIGHT if has_more_detail and not still else CROP_WEIGHT
         return refine_by_crops(coarse, pictures, predict, sizes_px, largest, weight)

@@ -76,11 +76,11 @@ class ObjectFinder(VideoPredictor):
     """Whether the instance head, if the segmenter has one, tells the objects of still images apart."""
     cuts_frames: bool = True
     """As in `MaskNetwork`."""
-    frame_scale: float = 1.0
-    """Unless `input_scales` are given, video frames are seen up to so many times as wide as the default input.
+    crop_scale: float = 1.0
+    """As in `MaskNetwork`, but less for a model with a larger input than the default, and 1 beside `input_scales`.
 
-    A frame is never enlarged beyond its own pixels. Only the default head takes this scale: the built-in model gains
-    nothing by it, and one that was fitted to examples has chosen its size.
+    Only the default head takes this scale: the built-in model gains nothing by a larger input, and a model that was
+    fitted to examples has chosen its size.
     """
 
     def __post_init__(self) -> None:
@@ -134,12 +134,11 @@ class ObjectFinder(VideoPredictor):
         """Runs the network on batches of equally shaped images; returns what `finish` makes of each, in their order."""
         survive_fork(self.device.type)
         still = decision is None
-        scaled = self if still or not images else self._for_frames_like(as_pixels(images[0]))
-        network = scaled.network
+        network = self.network
         runs_instance_head = still and self.with_instances and self.finds_instances
         needs_maps = features in ("deepest", "all") or self.has_object_score or runs_instance_head
         known = self.cached_logits if features == "none" and not needs_maps else None
-        inputs = scaled.inputs
+        inputs = self.inputs
         prepared = [
             prepare(place, as_pixels(image), inputs, self.refine, still=still, known_logits=known)
             for place, image in enumerate(images)
@@ -167,19 +166,6 @@ class ObjectFinder(VideoPredictor):
                 if self.progress:
                     self.progress(len(outputs))
         return [by_index[index] for index in range(len(images))]
-
-    def _for_frames_like(self, frame: Image) -> Self:
-        """Returns this finder with the input scale that `frame_scale` gives frames of this size."""
-        segmenter = self.segmenter
-        keeps_size = (
-            segmenter.residual_head is None or segmenter.supervision is not None or self.needs_anchors
-        )
-        if keeps_size or tuple(self.input_scales) != (1.0,):
-            return self
-        usual = SegmenterConfig()
-        area_px = min(self.frame_scale**2 * usual.height_px * usual.width_px, frame.shape[0] * frame.shape[1])
-        scale = min(self.frame_scale, math.sqrt(area_px) / segmenter.inputs().side_px)
-        return replace(self, input_scales=(max(1.0, scale),))
 
     def _predict_tiled(
         self, images: Sequence[Downscaled], features: Features, within: Watched
@@ -273,9 +259,21 @@ class ObjectFinder(VideoPredictor):
             refiner=load_decoder(self.device, floating_dtype(self.device, precision)),
             refine=self.refine,
             input_scales=self.input_scales,
+            crop_scale=self._own_crop_scale,
             precision=precision,
             cuts_frames=self.cuts_frames,
         )
+
+    @property
+    def _own_crop_scale(self) -> float:
+        """What `crop_scale` comes to for this segmenter, relative to its own input size."""
+        segmenter = self.segmenter
+        has_default_head = segmenter.residual_head is not None and segmenter.supervision is None
+        if not has_default_head or self.crop_scale == 1 or tuple(self.input_scales) != (1.0,):
+            return 1.0
+        usual = SegmenterConfig()
+        usual_side_px = math.sqrt(usual.height_px * usual.width_px)
+        return max(1.0, self.crop_scale * min(1.0, usual_side_px / segmenter.inputs().side_px))
 
     @property
     def resolved_precision(self) -> Arithmetic:
@@ -405,7 +403,7 @@ def default_finder(segmenter: Segmenter, precision: InferencePrecision = "auto")
     return ObjectFinder(
         segmenter=segmenter,
         batch_size=plan.batch_images,
-        frame_scale=plan.frame_scale,
+        crop_scale=plan.crop_scale,
         precision=precision,
         tiles=segmenter.default_tiles,
     )

@@ -145,8 +145,10 @@ def test_masks_of_images_and_videos(config: SegmenterConfig, tmp_path: Path) -> 
     frames, masks = moving_texture(6), {}
     save_segmenter(with_edges(segmenter.cuda(), frames.cuda()), tmp_path)
     for device in ("cpu", "cuda"):
-        finder = replace(load_object_finder(tmp_path, device), precision="float32")
-        masks[device] = torch.cat([finder.find_in_video(frames), finder.find(frames[0])[None]]).cpu()
+        finder = replace(load_object_finder(tmp_path, device), precision="float32", crop_scale=1.44)
+        masks[device] = torch.cat(
+            [finder.find_in_video(frames, every_frame=True), finder.find(frames[0])[None]]
+        ).cpu()
     assert masks["cpu"].any()
     assert (masks["cpu"] != masks["cuda"]).float().mean() < 0.01
 

@@ -13,7 +13,7 @@ from gwm.engine.resources import network_stage, torch_device, with_devices
 from gwm.formats import layouts, ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.model import Model, backbone_sha256, check_precision, with_shared_weights
-from gwm.formats.record import BACKBONE_KEY, FRAME_SCALE_KEY, GIVEN_RANGE_KEY, DatasetRecord
+from gwm.formats.record import BACKBONE_KEY, CROP_SCALE_KEY, GIVEN_RANGE_KEY, DatasetRecord
 from gwm.inputs.kinds import Source
 from gwm.io import config_paths, storage
 from gwm.media.value_range import value_range
@@ -56,7 +56,7 @@ def resolve(
         values = with_moved_files(values, existing)
     if has_network:
         config = with_devices(config)
-        values |= _frame_scale_values(config, existing)
+        values |= _crop_scale_values(config, existing)
     return Job(
         command=command,
         config=config_paths.with_absolute_paths(config),
@@ -66,13 +66,13 @@ def resolve(
     )
 
 
-def _frame_scale_values(config: object, existing: DatasetRecord | None) -> dict[str, Scalar]:
-    """Returns what a job records of the size of its frames: as an existing output has it, or else by its device."""
+def _crop_scale_values(config: object, existing: DatasetRecord | None) -> dict[str, Scalar]:
+    """Returns what a job records of the size of its crops: as an existing output has it, or else by its device."""
     if not isinstance(config, SegmentConfig | EvaluateConfig) or config.input_scales:
         return {}
-    planned = plan_for(torch_device(network_stage(config)[1])).frame_scale
-    scale = existing.values.get(FRAME_SCALE_KEY, 1.0) if existing else planned
-    return {} if scale == 1 else {FRAME_SCALE_KEY: scale}
+    planned = plan_for(torch_device(network_stage(config)[1])).crop_scale
+    scale = existing.values.get(CROP_SCALE_KEY, 1.0) if existing else planned
+    return {} if scale == 1 else {CROP_SCALE_KEY: scale}
 
 
 def with_original_decoding(

@@ -362,7 +362,7 @@ def open_predictor(config: SegmentConfig | EvaluateConfig, model: Model, device:
         refine=config.refine,
         merger=_open_merger(config.merge, device) if uses_merger else None,
         input_scales=input_scales,
-        frame_scale=1.0 if config.input_scales else plan.frame_scale,
+        crop_scale=1.0 if config.input_scales else plan.crop_scale,
         batch_size=config.batch_size or plan.batch_images,
         precision=config.precision,
         tiles=tiles,

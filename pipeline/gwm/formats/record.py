@@ -41,15 +41,15 @@ BY_CONTENT_KEY = "units_by_content"
 """The key that marks flow in which the names of shards tell a video's content if they cannot tell its size."""
 GIVEN_RANGE_KEY = "value_range_is_given"
 """The key that marks the recorded `decode.value_range` as a user's, and not as gwm's estimate."""
-FRAME_SCALE_KEY = "frame_scale"
-"""The key under which masks and scores record their device's `DevicePlan.frame_scale`, if that is not 1."""
+CROP_SCALE_KEY = "crop_scale"
+"""The key under which masks and scores record their device's `DevicePlan.crop_scale`, if that is not 1."""
 IN_WORDS = {
     **dict.fromkeys(("images", "videos", "flow"), "from {0}, not from {1}"),
     "model_sha256": "with another model",
     "initial_model_sha256": "from another model",
     "flow_content": "with other flow",
     OWN_NETWORK_KEY: "with another flow network, or with other weights",
-    FRAME_SCALE_KEY: "at the larger scale that a GPU gives frames by default",
+    CROP_SCALE_KEY: "with the larger crops that a GPU gives frames by default",
     "regions": "with another decode.roi or decode.ignore",
     "examples_sha256": "with other examples, or without any",
 }

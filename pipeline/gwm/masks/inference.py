@@ -11,7 +11,7 @@ from gwm.common.torch_setup import set_up_torch
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.formats.model import FALLBACK_WARNING, Model, is_fallback, open_predictor, read_cached_logits
-from gwm.formats.record import FRAME_SCALE_KEY
+from gwm.formats.record import CROP_SCALE_KEY
 from gwm.io import storage
 from gwm.masks.chunks import LoadedChunk, LoadedImages, PredictedChunk, StandIn, VideoChunk, watched_regions
 from gwm.roi import RegionsOfInterest
@@ -36,7 +36,7 @@ def predictor_of(job: Job[SegmentConfig], device: str, num_threads: int) -> Pred
         raise ValueError("segmenting needs a model")
     set_up_torch(num_threads, device)
     predictor = open_predictor(config, model, device).with_options(
-        with_instances=config.write_objects, frame_scale=job.values.get(FRAME_SCALE_KEY, 1.0)
+        with_instances=config.write_objects, crop_scale=job.values.get(CROP_SCALE_KEY, 1.0)
     )
     is_trained_here = model.url == storage.join(output.url, "model")
     if is_trained_here and tuple(predictor.input_scales) == (1.0,):

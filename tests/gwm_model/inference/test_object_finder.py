@@ -216,35 +216,45 @@ def test_known_photographs_do_not_pass_the_network_again(monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize(
-    ("model", "frame_px", "scales", "still", "seen_px"),
+    ("model", "scales", "still", "is_large", "sides_px"),
     [
-        ({}, (480, 854), (1.0,), False, (364, 644)),
-        ({}, (480, 854), (1.0,), True, (252, 448)),
-        ({}, (308, 546), (1.0,), False, (308, 546)),
-        ({}, (180, 320), (1.0,), False, (252, 448)),
-        ({}, (480, 854), (0.5,), False, (126, 224)),
-        ({"height_px": 364, "width_px": 644}, (480, 854), (1.0,), False, (364, 644)),
-        ({"architecture": "linear"}, (480, 854), (1.0,), False, (252, 448)),
+        ({}, (1.0,), False, False, [336, 484]),
+        ({}, (1.0,), False, True, [336, 484]),
+        ({}, (1.0,), True, False, [336, 235]),
+        ({}, (1.0,), True, True, [336]),
+        ({}, (0.5,), False, False, [168, 168]),
+        ({"height_px": 364, "width_px": 644}, (1.0,), False, False, [484, 484]),
+        ({"height_px": 126, "width_px": 224}, (1.0,), False, False, [168, 242]),
+        ({"architecture": "linear"}, (1.0,), False, False, [336, 336]),
+        ({"architecture": "linear"}, (1.0,), False, True, [336]),
     ],
 )
-def test_only_frames_are_seen_larger_and_only_as_far_as_they_have_pixels(
+def test_only_the_crops_of_frames_are_seen_larger_and_then_for_objects_of_any_size(
     model: dict[str, Any],
-    frame_px: tuple[int, int],
     scales: tuple[float],
     still: bool,
-    seen_px: tuple[int, int],
+    is_large: bool,
+    sides_px: list[int],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     backbone = BackboneConfig(weights="none", blocks=(0,))
     segmenter = build_segmenter(SegmenterConfig(backbone=backbone, **{"architecture": "residual"} | model))
-    finder = ObjectFinder(
-        segmenter=segmenter.eval(), frame_scale=1.44, input_scales=scales, refine=RefineConfig(method="none")
-    )
-    (output,) = finder.predict(
-        [images(1, *frame_px)[0].permute(1, 2, 0).contiguous().numpy()],
+    finder = ObjectFinder(segmenter=segmenter.eval(), crop_scale=1.44, input_scales=scales)
+    coarse = torch.zeros(1, 18, 32)
+    coarse[:, 2:, 4 : 30 if is_large else 8] = 1
+    monkeypatch.setattr(MaskNetwork, "coarse", lambda *_: coarse)
+    passes, regions = [], MaskNetwork.regions
+
+    def counted(network: MaskNetwork, seen: torch.Tensor, *, still: bool) -> object:
+        passes.append(np.sqrt(seen.shape[2] * seen.shape[3]))
+        return regions(network, seen, still=still)
+
+    monkeypatch.setattr(MaskNetwork, "regions", counted)
+    finder.predict(
+        [images(1, 480, 854)[0].permute(1, 2, 0).contiguous().numpy()],
         decision=None if still else finder.decide_by_anchors([]),
-        features="deepest",
     )
-    assert output.features.shape[1:] == (seen_px[0] // 14, seen_px[1] // 14)
+    assert passes == pytest.approx(sides_px, rel=0.04)
 
 
 @pytest.mark.parametrize(("frame_px", "crop_wins"), [((112, 168), True), ((56, 84), False)])

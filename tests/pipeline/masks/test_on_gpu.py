@@ -28,7 +28,6 @@ from gwm.masks.segment_images import RefineMasks, SegmentImages
 from gwm.resume.units import Failure
 from gwm_model import ObjectFinder, save_segmenter
 from gwm_model.config import BackboneConfig, RefineConfig, SegmenterConfig
-from gwm_model.devices.plan import ON_GPU
 from gwm_model.networks.segmenter import Segmenter
 from gwm_model.postprocessing import carrying
 from tests.helpers.pretended_gpu import pretended_gpu
@@ -219,25 +218,23 @@ def test_an_output_keeps_its_keyframes_or_lack_of_them_on_any_device(
 
 @pytest.mark.usefixtures("has_gpu")
 @pytest.mark.parametrize(
-    ("first", "then", "scales", "frame_scale"),
+    ("first", "then", "scales", "crop_scale"),
     [("cuda", "cpu", (), 1.44), ("cpu", "cuda", (), 1), ("cuda", "cuda", (1.0,), 1)],
 )
-def test_an_output_keeps_the_size_of_its_frames_on_any_device(
+def test_an_output_keeps_the_size_of_its_crops_on_any_device(
     first: str,
     then: str,
     scales: tuple[float, ...],
-    frame_scale: float,
+    crop_scale: float,
     stages: StagesOfSegment,
-    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("gwm_model.devices.plan.ON_GPU", replace(ON_GPU, frame_scale=1.44))
     write_video(stages.folder / "videos/v.mp4", np.stack([picture(0)] * 2))
     config = config_of(stages, first, fast_path=False, input_scales=scales)
     begun = stages.job(config)
-    assert read_record(config.output).values.get("frame_scale", 1) == frame_scale
+    assert read_record(config.output).values.get("crop_scale", 1) == crop_scale
     resumed = stages.job(replace(config, device=then))
     assert resumed.unit_fingerprint == begun.unit_fingerprint
-    assert predictor_of(resumed, "cpu", 1).frame_scale == frame_scale
-    if frame_scale > 1:
-        with pytest.raises(GwmError, match="was made at the larger scale that a GPU gives frames"):
+    assert predictor_of(resumed, "cpu", 1).crop_scale == crop_scale
+    if crop_scale > 1:
+        with pytest.raises(GwmError, match="was made with the larger crops that a GPU gives frames"):
             stages.job(replace(config, input_scales=(1.0,)))
