@@ -22,7 +22,7 @@ MARGIN = 0.3
 """Fraction of the object's height and width that is added on each side."""
 STILL_CROP_SCALE = 0.7
 """Input scale for crops of still images, which do as well with half of the patches."""
-STILL_SHAPES = (1.0,)
+STILL_SHAPES: tuple[float, ...] = (1.0,)
 """The ratios of height to width in which the network sees the crops of still images."""
 FRAME_SHAPES = (2 / 5, 2 / 3, 1.0, 3 / 2, 5 / 2)
 """Those for the crops of frames. Those of one video are alike, so a batch has few of them."""

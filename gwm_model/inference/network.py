@@ -97,7 +97,8 @@ class MaskNetwork:
     crop_scale: float = 1.0
     """The crops of frames are seen so many times as wide as the frames. Above 1, objects of any size get a crop.
 
-    The first pass keeps its size, because a larger one loses parts of close objects at the border.
+    That holds only for frames with more pixels than the network's input, since smaller ones gain nothing. The first
+    pass keeps its size, because a larger one loses parts of close objects at the border.
     """
     precision: Arithmetic = "float32"
     cuts_frames: bool = True
@@ -154,21 +155,20 @@ class MaskNetwork:
     ) -> list[Part]:
         """Refines the probabilities of small objects by a second pass on crops."""
         still = decision is None
-        scales = [(STILL_CROP_SCALE if still else self.crop_scale) * scale for scale in self.input_scales]
-        of_crops = replace(self, input_scales=scales)
+        if still:
+            zoom, shapes, weight = STILL_CROP_SCALE, STILL_SHAPES, CROP_WEIGHT
+            largest = LARGEST_CROP_BEFORE_REFINER if self.refine.uses_decoder(still=True) else LARGEST_CROP
+        else:
+            has_more_detail = math.prod(pictures.shape[2:]) > math.prod(self.segmenter.input_size())
+            zoom, weight = (self.crop_scale, DETAILED_CROP_WEIGHT) if has_more_detail else (1.0, CROP_WEIGHT)
+            shapes, largest = FRAME_SHAPES, 1.0 if zoom > 1 else LARGEST_CROP
+        of_crops = replace(self, input_scales=[zoom * scale for scale in self.input_scales])
 
         def predict(crops: Images) -> Tensor:
             return self.coarse(of_crops.regions(crops, still=still), decision)
 
-        inputs = self.segmenter.inputs(max(scales))
-        sizes_px = [*map(inputs.for_shape, STILL_SHAPES if still else FRAME_SHAPES)]
-        if still:
-            largest = LARGEST_CROP_BEFORE_REFINER if self.refine.uses_decoder(still=True) else LARGEST_CROP
-        else:
-            largest = 1.0 if self.crop_scale > 1 else LARGEST_CROP
-        has_more_detail = pictures.shape[2] * pictures.shape[3] > math.prod(self.segmenter.input_size())
-        weight = DETAILED_CROP_WEIGHT if has_more_detail and not still else CROP_WEIGHT
-        return refine_by_crops(coarse, pictures, predict, sizes_px, largest, weight)
+        inputs = self.segmenter.inputs(max(of_crops.input_scales))
+        return refine_by_crops(coarse, pictures, predict, [*map(inputs.for_shape, shapes)], largest, weight)
 
     def refined(self, parts: Sequence[Part], batch: Batch) -> Float[Tensor, "B H W"]:
         """Fits coarse probabilities to the images' edges. The result is above one half exactly in the mask."""

@@ -216,23 +216,25 @@ def test_known_photographs_do_not_pass_the_network_again(monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize(
-    ("model", "scales", "still", "is_large", "sides_px"),
+    ("model", "scales", "kind", "is_large", "sides_px"),
     [
-        ({}, (1.0,), False, False, [336, 484]),
-        ({}, (1.0,), False, True, [336, 484]),
-        ({}, (1.0,), True, False, [336, 235]),
-        ({}, (1.0,), True, True, [336]),
-        ({}, (0.5,), False, False, [168, 168]),
-        ({"height_px": 364, "width_px": 644}, (1.0,), False, False, [484, 484]),
-        ({"height_px": 126, "width_px": 224}, (1.0,), False, False, [168, 242]),
-        ({"architecture": "linear"}, (1.0,), False, False, [336, 336]),
-        ({"architecture": "linear"}, (1.0,), False, True, [336]),
+        ({}, (1.0,), "frame", False, [336, 484]),
+        ({}, (1.0,), "frame", True, [336, 484]),
+        ({}, (1.0,), "still", False, [336, 235]),
+        ({}, (1.0,), "still", True, [336]),
+        ({}, (1.0,), "small frame", False, [336, 336]),
+        ({}, (1.0,), "small frame", True, [336]),
+        ({}, (0.5,), "frame", False, [168, 168]),
+        ({"height_px": 364, "width_px": 644}, (1.0,), "frame", False, [484, 484]),
+        ({"height_px": 126, "width_px": 224}, (1.0,), "frame", False, [168, 242]),
+        ({"architecture": "linear"}, (1.0,), "frame", False, [336, 336]),
+        ({"architecture": "linear"}, (1.0,), "frame", True, [336]),
     ],
 )
 def test_only_the_crops_of_frames_are_seen_larger_and_then_for_objects_of_any_size(
     model: dict[str, Any],
     scales: tuple[float],
-    still: bool,
+    kind: str,
     is_large: bool,
     sides_px: list[int],
     monkeypatch: pytest.MonkeyPatch,
@@ -250,9 +252,10 @@ def test_only_the_crops_of_frames_are_seen_larger_and_then_for_objects_of_any_si
         return regions(network, seen, still=still)
 
     monkeypatch.setattr(MaskNetwork, "regions", counted)
+    size_px = (180, 320) if kind == "small frame" else (480, 854)
     finder.predict(
-        [images(1, 480, 854)[0].permute(1, 2, 0).contiguous().numpy()],
-        decision=None if still else finder.decide_by_anchors([]),
+        [images(1, *size_px)[0].permute(1, 2, 0).contiguous().numpy()],
+        decision=None if kind == "still" else finder.decide_by_anchors([]),
     )
     assert passes == pytest.approx(sides_px, rel=0.04)
 
