@@ -118,7 +118,8 @@ def _round_picture(image: Image) -> npt.NDArray[np.int32] | None:
     solid = cv2.morphologyEx(is_lit.astype(np.uint8), cv2.MORPH_OPEN, np.ones((5, 5), np.uint8))  # drops text
     if not solid.any():
         return None
-    hull = np.asarray(cv2.convexHull(cv2.findNonZero(solid)), np.int32).reshape(-1, 2)
+    outlines, _ = cv2.findContours(solid, cv2.RETR_EXTERNAL, cv2.CHAIN_APPROX_SIMPLE)
+    hull = np.asarray(cv2.convexHull(np.concatenate(outlines)), np.int32).reshape(-1, 2)
     first, extent, area = hull.min(0), np.ptp(hull, axis=0), cv2.contourArea(hull)
     is_large = (extent / size).max() >= LEAST_SPAN and extent.min() >= LEAST_SPAN * size.min()
     is_centred = abs((first + extent / 2) / size - 0.5).max() <= MOST_OFFSET
