@@ -28,6 +28,7 @@ from gwm.engine import workers
 from gwm.extras.demo.scenes import write_video
 from gwm.formats.dataset import Dataset, unit_id
 from gwm.formats.manifest import FOLDER, input_key, write_part
+from gwm.inputs.animations import TRIED_ELSEWHERE
 from gwm.io import storage
 from gwm.io.s3 import PatientS3
 from gwm.masks import job as masks_job
@@ -203,7 +204,10 @@ def test_a_week_of_a_bucket_that_grows(world: World) -> None:
     asked = {target.partition("?")[0] for _, target in world.requests if "list-type=2" not in target}
     paths = {target.partition(f"/{world.url.removeprefix('s3://')}/")[2] for target in asked}
     (failure,) = storage.list_files(f"{world.url}/masks/quarantine")  # the summary quotes its reason
-    assert {path for path in paths if not ALLOWED.fullmatch(path)} == {storage.relative(failure, world.url)}
+    read = {path for path in paths if not ALLOWED.fullmatch(path)}
+    first_names = sorted(source for source, frame in masks if frame is None)[:TRIED_ELSEWHERE]
+    inputs = [LOCKED, *first_names]  # the one may have become readable, and the others may be animations
+    assert read == {storage.relative(failure, world.url), *(f"album/{name}" for name in inputs)}
 
     # Thursday: two jobs share the work, and one of them is killed.
     one, other = (world.start("shared", f"part={part}/2", "device=cpu") for part in (1, 2))
