@@ -566,7 +566,8 @@ class SegmentConfig:
     min_object_score: float | None = None
     """Images with a lower object_score, 0 to 1, get an empty mask. The report of gwm train suggests a value."""
     input_scales: tuple[float, ...] = ()
-    """The network sees an image at its own input size times each of these; the logits are averaged. Empty means 1."""
+    """The network sees an image at its own input size times each of these; the logits are averaged. The default is 1,
+    but on a GPU, a trained model sees the crops of large frames 1.44 times as wide. An output keeps that."""
     batch_size: int | None = None
     """Images in one forward pass; by default 2 on CPUs and 128 on a GPU."""
     precision: InferencePrecision = "auto"
