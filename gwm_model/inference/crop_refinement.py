@@ -35,6 +35,9 @@ CROP_WEIGHT = 0.45
 DETAILED_CROP_WEIGHT = 0.6
 """Replaces CROP_WEIGHT for frames with more pixels than the network's input. The crop of a smaller frame is blurred,
 and this weight would cost its objects several points of J."""
+AGREED, KEPT = 0.6, 0.85
+"""Where the average still exceeds AGREED, a crop that outweighs the first pass cannot lower it below KEPT. Crops are
+less sure of a second object at their border, which would then be removed as a faint component."""
 MOST_CELLS = 4
 """Largest factor by which the first pass's grid is upsampled to merge in the crop's prediction."""
 
@@ -125,7 +128,10 @@ def averaged(
     )
     is_inside = ((y > 0) & (y < 1))[:, :, None] & ((x > 0) & (x < 1))[:, None]
     second_pass = _sampled(closer[:, None], y, x, "bilinear")[:, 0]
-    return torch.lerp(whole, second_pass, weight * is_inside)
+    average = torch.lerp(whole, second_pass, weight * is_inside)
+    if weight <= 0.5:
+        return average
+    return torch.where(average > AGREED, average.maximum(whole.clamp_max(KEPT)), average)
 
 
 def _centres(num_cells: int, device: torch.device) -> Float[Tensor, " N"]:

@@ -15,6 +15,7 @@ from gwm_model.inference.region_merger import RegionMerger
 from gwm_model.networks.backbone import load_backbone
 from gwm_model.networks.heads import joined
 from gwm_model.networks.segmenter import Segmenter, build_segmenter
+from gwm_model.postprocessing.pieces import without_minor_pieces
 
 TINY_VIT = BackboneConfig(name="vit_tiny_patch16_224", weights="none", blocks=(1,))
 
@@ -258,6 +259,22 @@ def test_only_the_crops_of_frames_are_seen_larger_and_then_for_objects_of_any_si
         decision=None if kind == "still" else finder.decide_by_anchors([]),
     )
     assert passes == pytest.approx(sides_px, rel=0.04)
+
+
+def test_a_crop_that_is_unsure_of_a_second_object_does_not_make_it_faint(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    backbone = BackboneConfig(weights="none", blocks=(0,))
+    config = SegmenterConfig(architecture="linear", height_px=56, width_px=84, backbone=backbone)
+    finder = ObjectFinder(segmenter=build_segmenter(config))
+    coarse = torch.zeros(1, 32, 48)
+    coarse[:, 10:20, 4:12] = coarse[:, 10:20, 20:28] = 1
+    in_crop = torch.ones(1, 16, 35)
+    in_crop[:, :, :16] = 0.5
+    monkeypatch.setattr(MaskNetwork, "coarse", lambda *_: in_crop)
+    (part,) = finder.network.closer(coarse, images(1, 112, 168) / 255, finder.decide_by_anchors([]))
+    assert part.maps[0, 15, 8] < 1
+    assert without_minor_pieces(coarse[:, None] > 0.5, part.maps[:, None], RefineConfig())[0, 0, 15, 8]
 
 
 @pytest.mark.parametrize(("frame_px", "crop_wins"), [((112, 168), True), ((56, 84), False)])
