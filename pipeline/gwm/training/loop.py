@@ -1,5 +1,6 @@
 """The training loop of one rank, which runs in the command's own process or in a Ray Train worker."""
 
+import gc
 import json
 import math
 import time
@@ -99,7 +100,11 @@ def train_worker(job: TrainJob, ranks: Ranks) -> None:
     The run also ends, on all ranks at once, when too many batches were bad; the last event's state says so.
     Ctrl-C and SIGTERM set `must_stop`, which ends it after the current step, with a checkpoint.
     """
-    rank = Rank(job, ranks)
+    _train(Rank(job, ranks))
+    gc.collect()  # a rank refers to itself, and would keep its cache's files and its device's memory
+
+
+def _train(rank: "Rank") -> None:
     rank.tell({"state": rank.state, "begins": True})
     try:
         rank.phases.begin("reduction")
@@ -111,7 +116,7 @@ def train_worker(job: TrainJob, ranks: Ranks) -> None:
     rank.idle_since_s = time.monotonic()
 
     rank.phases.begin("segmenter_steps")
-    loaded = rank.loader.batches(job.config.batch_size, rank.state.step, rank.share)
+    loaded = rank.loader.batches(rank.config.batch_size, rank.state.step, rank.share)
     batches = rank.phases.waiting_for(loaded, "features")
     is_complete = rank.take_steps(rank, rank.learning_appearance(batches), rank.after_step)
     if is_complete:
