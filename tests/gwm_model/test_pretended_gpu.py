@@ -16,6 +16,7 @@ from torchvision.models.optical_flow import raft_small
 from gwm.adaptation.examples.probe import Example, ExampleLearner
 from gwm.adaptation.still_image_probe import agreement, initial_pseudo_labels, learn_linear_probe
 from gwm_model.config import BackboneConfig, ObjectiveConfig, OptimizerConfig, SegmenterConfig, Supervision
+from gwm_model.devices.cuda_settings import keeping_cuda_settings
 from gwm_model.flow.raft import Raft
 from gwm_model.inference.object_finder import ObjectFinder, default_finder
 from gwm_model.learning.pseudo_labels import NO_LABEL, SURE
@@ -132,11 +133,14 @@ def test_a_finder_takes_the_gpus_precision_and_settings_and_leaves_the_callers(
     next(each for each in segmenter.modules() if isinstance(each, torch.nn.Conv2d)).register_forward_hook(
         note
     )
-    with pretended_gpu(), mock.patch.object(torch.cuda, "is_bf16_supported", return_value=has_bfloat16):
-        default_finder(segmenter.to("cuda")).find(image)
-    assert seen == {(dtype, False, False)}
-    assert torch.backends.cudnn.allow_tf32
-    assert torch.backends.cuda.cudnn_sdp_enabled()
+    with keeping_cuda_settings():
+        torch.backends.cudnn.allow_tf32 = True
+        torch.backends.cuda.enable_cudnn_sdp(True)
+        with pretended_gpu(), mock.patch.object(torch.cuda, "is_bf16_supported", return_value=has_bfloat16):
+            default_finder(segmenter.to("cuda")).find(image)
+        assert seen == {(dtype, False, False)}
+        assert torch.backends.cudnn.allow_tf32
+        assert torch.backends.cuda.cudnn_sdp_enabled()
 
 
 def batch_for(segmenter: Segmenter, progress: float) -> TrainBatch:
