@@ -102,9 +102,9 @@ def test_every_step_of_learning_decodes_with_the_users_options(
         seen.setdefault(now[-1], set()).add((max_bytes, *values))
         return start(max_bytes, environment)
 
-    def answering(child: Any, call: bytes) -> Any:
+    def answering(child: Any, call: bytes, memory: Any) -> Any:
         timeouts_s.append(pickle.loads(call)[0])
-        return answer(child, call)
+        return answer(child, call, memory)
 
     monkeypatch.setattr(sandbox, "_running_child", running_child)
     monkeypatch.setattr(sandbox, "_answer", answering)
