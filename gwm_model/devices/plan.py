@@ -45,7 +45,7 @@ ON_GPU = DevicePlan(
     batch_pairs=64,
     precisions=("bfloat16", "float16", "float32"),
     sees_every_frame=True,  # the flow that carries masks would take a core far longer than the network takes a GPU
-    crop_scale=1.44,  # at 1.9, as many videos lose as gain
+    crop_scale=1.44,  # 1.9 gains little more on DAVIS, and loses on FBMS
     flow_updates=12,  # to choose the unsettled cells, the host would wait for the GPU in every update
     channel_multiple=8,  # tensor cores take eight channels of 16 bits at once
 )
