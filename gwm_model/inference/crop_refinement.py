@@ -35,9 +35,11 @@ CROP_WEIGHT = 0.45
 DETAILED_CROP_WEIGHT = 0.6
 """Replaces CROP_WEIGHT for frames with more pixels than the network's input. The crop of a smaller frame is blurred,
 and this weight would cost its objects several points of J."""
-AGREED, KEPT = 0.6, 0.85
-"""Where the average still exceeds AGREED, a crop that outweighs the first pass cannot lower it below KEPT. Crops are
-less sure of a second object at their border, which would then be removed as a faint component."""
+AGREED_PROBABILITY = 0.6
+"""Where their average exceeds this, both passes count as having found the object."""
+KEPT_PROBABILITY = 0.85
+"""There, a crop that outweighs the first pass cannot lower the probability below this. Crops are less sure of a second
+object at their border, which would then be removed as a faint component."""
 MOST_CELLS = 4
 """Largest factor by which the first pass's grid is upsampled to merge in the crop's prediction."""
 
@@ -131,7 +133,8 @@ def averaged(
     average = torch.lerp(whole, second_pass, weight * is_inside)
     if weight <= 0.5:
         return average
-    return torch.where(average > AGREED, average.maximum(whole.clamp_max(KEPT)), average)
+    kept = average.maximum(whole.clamp_max(KEPT_PROBABILITY))
+    return torch.where(average > AGREED_PROBABILITY, kept, average)
 
 
 def _centres(num_cells: int, device: torch.device) -> Float[Tensor, " N"]:

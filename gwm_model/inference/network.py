@@ -97,8 +97,8 @@ class MaskNetwork:
     crop_scale: float = 1.0
     """The crops of frames are seen so many times as wide as the frames. Above 1, objects of any size get a crop.
 
-    That holds only for frames with more pixels than the network's input, since smaller ones gain nothing. The first
-    pass keeps its size, because a larger one loses parts of close objects at the border.
+    That holds only for frames with more pixels than the network's input, since smaller ones can lose by it. The
+    first pass keeps its size, because a larger one loses parts of close objects at the border.
     """
     precision: Arithmetic = "float32"
     cuts_frames: bool = True

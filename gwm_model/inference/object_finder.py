@@ -269,7 +269,7 @@ class ObjectFinder(VideoPredictor):
         """What `crop_scale` comes to for this segmenter, relative to its own input size."""
         segmenter = self.segmenter
         has_default_head = segmenter.residual_head is not None and segmenter.supervision is None
-        if not has_default_head or self.crop_scale == 1 or tuple(self.input_scales) != (1.0,):
+        if not has_default_head or tuple(self.input_scales) != (1.0,):
             return 1.0
         usual = SegmenterConfig()
         usual_side_px = math.sqrt(usual.height_px * usual.width_px)
