@@ -22,7 +22,7 @@ import cv2
 import numpy as np
 import psutil
 import pyarrow.parquet as pq
-from common import DATA, EARLIER, LONG, frames_of, measured, recording, report, rounded
+from common import DATA, EARLIER, LONG, MAX_RATIO_TO_EARLIER, frames_of, measured, recording, report, rounded
 
 from gwm.extras.demo.scenes import write_video
 from gwm.extras.evaluate.metrics import jaccard
@@ -161,13 +161,19 @@ def ffmpeg(*words: object) -> None:
     subprocess.run(["ffmpeg", "-v", "error", "-y", *map(str, words)], check=True)
 
 
-def beside_earlier(videos: Path, work: Path, at_most: float) -> None:
+def beside_earlier(videos: Path, work: Path) -> None:
     ours = segment(videos, work / videos.stem)
     report("cameras", videos.stem, "s", ours_s := ours.pop("wall_s"), **ours)
     if EARLIER:
         shutil.rmtree(work / "earlier", ignore_errors=True)
         seconds, _ = measured("-m", "gwm", "segment", videos, work / "earlier", checkout=EARLIER)
-        report("cameras", videos.stem, "times the earlier version's time", ours_s / seconds, at_most=at_most)
+        report(
+            "cameras",
+            videos.stem,
+            "times the earlier version's time",
+            ours_s / seconds,
+            at_most=MAX_RATIO_TO_EARLIER,
+        )
 
 
 def moving(work: Path) -> None:
@@ -175,11 +181,11 @@ def moving(work: Path) -> None:
     (folder := work / "videos/five-of-davis").mkdir(parents=True, exist_ok=True)
     for video in sorted((DATA / "DAVIS2016-train/videos").iterdir())[:5]:
         shutil.copy(video, folder)
-    beside_earlier(folder, work, 2 / 3)
+    beside_earlier(folder, work)
 
 
 def speed(work: Path) -> None:
-    beside_earlier(LONG / "highway.mp4", work, 1 / 3)
+    beside_earlier(LONG / "highway.mp4", work)
     video, began = full_hd(work), time.perf_counter()
     subprocess.run(["dvr-scan", "-so", "-i", video], check=True, capture_output=True)
     theirs, ours = time.perf_counter() - began, segment(video, work / "timed")

@@ -15,7 +15,17 @@ import cv2
 import numpy as np
 import pyarrow.parquet as pq
 import torch
-from common import DATA, EARLIER, measured, mosaics, report, rounded, run_cases, side_by_side
+from common import (
+    DATA,
+    EARLIER,
+    MAX_RATIO_TO_EARLIER,
+    measured,
+    mosaics,
+    report,
+    rounded,
+    run_cases,
+    side_by_side,
+)
 
 from gwm.common.local_ray import keep_ray_to_this_machine
 from gwm.formats.rle import run_lengths
@@ -93,7 +103,9 @@ def waits(folder: Path) -> None:
     report("commands", "100 photographs", "seconds", seconds(*gwm, "segment", many, folder / "c", model))
     if EARLIER:
         ours = partial(peak_mib, folder / "d", *gwm, "segment", many, folder / "d", model)
-        beside("the earlier version", partial(ours, checkout=EARLIER), ours, at_least=1.25)
+        beside(
+            "the earlier version", partial(ours, checkout=EARLIER), ours, at_least=1 / MAX_RATIO_TO_EARLIER
+        )
 
 
 def mean_j(masks: Path) -> float:

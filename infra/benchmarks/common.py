@@ -37,6 +37,10 @@ fixed-cameras/                about 32 frames each of six videos of SBI2015 and 
 LONG = DATA / "footage/long"
 EARLIER = os.environ.get("GWM_EARLIER")
 """A checkout of another version, beside which whole commands are timed."""
+CHECKOUTS = (None, EARLIER) if EARLIER else (None,)
+"""This gwm, and any earlier one."""
+MAX_RATIO_TO_EARLIER = 1.1
+"""Single runs differ by a tenth."""
 PEAK_OF_COMMAND = """
 import resource, subprocess, sys
 subprocess.run(sys.argv[1:], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, check=True)

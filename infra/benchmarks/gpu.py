@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import corpora
-from common import EARLIER, environment_of, measured, report, rounded
+from common import CHECKOUTS, EARLIER, environment_of, measured, report, rounded
 from corpora import Corpus
 from steady_rate import Steady, steady_rate
 
@@ -108,7 +108,7 @@ def on_gpu(name: str, case: Case, model: str, work: Path) -> None:
 def flow_on_gpu(work: Path) -> None:
     subprocess.run([sys.executable, FLOW_PEER], check=True)  # in a process of its own, which frees the GPU
     videos = inputs_of(corpora.FRAMES, corpora.FRAMES.num_images, work)
-    for checkout in (None, EARLIER) if EARLIER else (None,):
+    for checkout in CHECKOUTS:
         output = Path(tempfile.mkdtemp(dir=work))
         command = [sys.executable, "-P", "-m", "gwm", "prepare", str(videos), str(output)]
         steady = steady_rate(command, output / "shards", environment_of(checkout))

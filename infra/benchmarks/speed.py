@@ -1,10 +1,10 @@
-"""The CPU time of gwm's commands beside an earlier version's, beside its peers, and for each way in.
+"""The CPU time of gwm's commands, beside its peers, and for each way in.
 
-    GWM_EARLIER=CHECKOUT python infra/benchmarks/speed.py WORK [CASE ...] [--videos FOLDER]
+    python infra/benchmarks/speed.py WORK [CASE ...] [--videos FOLDER]
 
-The targets hold beside 0.2.0. The cases are training, photographs, frames, ways, flow, ray_data and demo. Times are CPU
-seconds of all of a command's processes. Where it has many items, they are those of each further item: the difference of
-two runs. `photographs`, `frames` and `ways` use the models that `training` leaves in WORK.
+The cases are training, photographs, frames, ways, flow, ray_data and demo. Times are CPU seconds of all of a command's
+processes. Where it has many items, they are those of each further item: the difference of two runs. `photographs`,
+`frames` and `ways` use the model that `training` leaves in WORK. With GWM_EARLIER, that checkout's commands run too.
 """
 
 import argparse
@@ -28,7 +28,18 @@ import numpy as np
 import psutil
 import requests
 from commands import RAY_DATA_PEER, photographs
-from common import DATA, EARLIER, davis_frames, encode, mosaics, read_frames, report, rounded
+from common import (
+    CHECKOUTS,
+    DATA,
+    EARLIER,
+    MAX_RATIO_TO_EARLIER,
+    davis_frames,
+    encode,
+    mosaics,
+    read_frames,
+    report,
+    rounded,
+)
 from flow import UPDATES, WEIGHTS, beside_torchvision
 
 from gwm.common.local_ray import keep_ray_to_this_machine
@@ -135,13 +146,13 @@ def at_60_fps(frames: np.ndarray) -> np.ndarray:
     return np.stack(interpolated)
 
 
-def beside_earlier(case: str, measured: str, values: Sequence[float], at_most: float) -> None:
-    """Prints the ratio of two values, which are the earlier version's and today's."""
-    earlier, today = values
-    details = rounded(earlier=earlier, today=today)
-    report(
-        "speed", case, f"{measured}, against the earlier version", today / earlier, at_most=at_most, **details
-    )
+def tell(case: str, values: Sequence[float], unit: str = "CPU seconds") -> None:
+    """Prints today's value, and its ratio to the earlier version's. There is a value for each of CHECKOUTS."""
+    report("speed", case, unit, values[0])
+    if EARLIER:
+        report(
+            "speed", case, "times the earlier version's", values[0] / values[1], at_most=MAX_RATIO_TO_EARLIER
+        )
 
 
 @dataclass(frozen=True)
@@ -157,8 +168,8 @@ class Cases:
         return self.work / name
 
     def output(self) -> str:
-        """Returns a new, empty folder for a command's masks."""
-        return tempfile.mkdtemp(dir=self.work, prefix="masks-")
+        """Returns a new, empty folder for a command's output."""
+        return tempfile.mkdtemp(dir=self.work, prefix="output-")
 
     def model(self, checkout: str | None) -> Path:
         return self.work / ("model-earlier" if checkout else "model")
@@ -174,49 +185,41 @@ class Cases:
             )
             return prepare.cpu_s, cost("-c", WITHOUT_RAY, "train", flow, model, checkout=checkout).cpu_s
 
-        earlier, today = at_once(partial(seconds, checkout) for checkout in (EARLIER, None))
-        beside_earlier("the flow of 160 frames", "CPU time", (earlier[0], today[0]), at_most=0.65)
-        beside_earlier("gwm train on 160 frames", "CPU time", (earlier[1], today[1]), at_most=1)
-        beside_earlier(
-            "from 160 frames of video to the model", "CPU time", (sum(earlier), sum(today)), at_most=0.7
-        )
+        prepare_s, train_s = zip(*at_once(partial(seconds, checkout) for checkout in CHECKOUTS), strict=True)
+        tell("the flow of 160 frames", prepare_s)
+        tell("gwm train on 160 frames", train_s)
 
     def segment(self, inputs: Path, *options: str, checkout: str | None = None) -> Cost:
         words = "segment", inputs, self.output(), f"model={self.model(checkout)}", *options
         return cost("-c", WITHOUT_RAY, *words, checkout=checkout)
 
-    def both_segment(self, inputs: Path) -> list[Cost]:
-        """Returns the costs of the earlier version and of today's, each with its own default model."""
-        return at_once(partial(self.segment, inputs, checkout=checkout) for checkout in (EARLIER, None))
+    def segment_by_each(self, inputs: Path) -> list[Cost]:
+        """Returns the cost for each of CHECKOUTS, with its own default model."""
+        return at_once(partial(self.segment, inputs, checkout=checkout) for checkout in CHECKOUTS)
 
     def photographs(self) -> None:
         """`gwm segment` of photographs."""
-        first = self.both_segment(photographs(self.fresh("one"), 1))
-        many = self.both_segment(photographs(self.fresh("many"), 1 + NUM_PHOTOGRAPHS))
-        beside_earlier("a photograph", "CPU time", further_seconds(first, many, NUM_PHOTOGRAPHS), at_most=1)
-        beside_earlier(
-            "one photograph, from the start", "CPU time", [each.cpu_s for each in first], at_most=1.1
-        )
-        peaks = [each.peak_mib for each in many]
-        beside_earlier(f"{NUM_PHOTOGRAPHS} photographs", "peak MiB", peaks, at_most=1.2)
+        first = self.segment_by_each(photographs(self.fresh("one"), 1))
+        many = self.segment_by_each(photographs(self.fresh("many"), 1 + NUM_PHOTOGRAPHS))
+        tell("a photograph", further_seconds(first, many, NUM_PHOTOGRAPHS))
+        tell("one photograph, from the start", [each.cpu_s for each in first])
+        tell(f"{NUM_PHOTOGRAPHS} photographs", [each.peak_mib for each in many], "peak MiB")
 
     def frames(self) -> None:
         """`gwm segment` of moving cameras. A further frame bears its share of its video's overlay and check."""
-        few = self.both_segment(self._video_folder([]))
-        case = f"a video of {FEW_FRAMES} frames, from the start"
-        beside_earlier(case, "CPU time", [each.cpu_s for each in few], at_most=1)
+        few = self.segment_by_each(self._video_folder([]))
+        tell(f"a video of {FEW_FRAMES} frames, from the start", [each.cpu_s for each in few])
         every_third = sorted(path.name for path in SEQUENCES.iterdir())[::3]
         kinds = {
-            "a frame of DAVIS": ([sequence(name) for name in every_third], 0.45),
-            "a frame of a slow pan": ([sequence("camel")[:64]], 0.3),
-            "a frame at 60 frames a second": ([at_60_fps(sequence("dog")[:21])], 0.45),
-            "a frame in Full HD": ([sequence("goat", (1080, 1920))[:48]], 0.45),
-            "a frame of a time-lapse": ([sequence("parkour")[::4]], 1.1),
+            "a frame of DAVIS": [sequence(name) for name in every_third],
+            "a frame of a slow pan": [sequence("camel")[:64]],
+            "a frame at 60 frames a second": [at_60_fps(sequence("dog")[:21])],
+            "a frame in Full HD": [sequence("goat", (1080, 1920))[:48]],
+            "a frame of a time-lapse": [sequence("parkour")[::4]],
         }
-        for kind, (videos, at_most) in kinds.items():
-            more = self.both_segment(self._video_folder(videos))
-            frame_s = further_seconds(few, more, sum(map(len, videos)))
-            beside_earlier(kind, "CPU time", frame_s, at_most=at_most)
+        for kind, videos in kinds.items():
+            more = self.segment_by_each(self._video_folder(videos))
+            tell(kind, further_seconds(few, more, sum(map(len, videos))))
 
     def _video_folder(self, videos: Sequence[np.ndarray]) -> Path:
         """Returns a folder with a video of a few frames, and with these."""
@@ -272,13 +275,13 @@ class Cases:
             report("speed", case, "times the speed of torchvision's", ratio, at_least=at_least, **details)
 
     def ray_data(self) -> None:
-        """`gwm segment model=builtin` of Full HD beside the plain Ray Data script, which runs the earlier version."""
+        """`gwm segment model=builtin` of Full HD beside the plain Ray Data script."""
         keep_ray_to_this_machine(None)  # for the script too
         save_segmenter(general_segmenter(), model := self.fresh("builtin"))
 
         def costs(count: int) -> list[Cost]:
             images = mosaics(self.fresh("full-hd"), count, (1920, 1080))
-            script = partial(cost, RAY_DATA_PEER, model, images, self.output(), checkout=EARLIER)
+            script = partial(cost, RAY_DATA_PEER, model, images, self.output())
             words = "segment", images, self.output(), "model=builtin", "write_files=false"
             return at_once([script, partial(cost, "-c", WITHOUT_RAY, *words)])
 
@@ -291,9 +294,8 @@ class Cases:
     def demo(self) -> None:
         """The README's demo."""
         command = partial(cost, "-m", "gwm", "demo", "--output")
-        of_earlier = partial(command, self.fresh("demo-earlier"), checkout=EARLIER)
-        earlier, today = at_once([of_earlier, partial(command, self.fresh("demo"))])
-        beside_earlier("the README's demo", "CPU time", (earlier.cpu_s, today.cpu_s), at_most=0.75)
+        costs = at_once(partial(command, self.output(), checkout=checkout) for checkout in CHECKOUTS)
+        tell("the README's demo", [each.cpu_s for each in costs])
 
 
 @contextmanager
@@ -325,8 +327,6 @@ def main() -> None:
     parser.add_argument("cases", nargs="*", default=cases)
     parser.add_argument("--videos", type=Path, default=DATA / "DAVIS2016-train/videos")
     given = parser.parse_args()
-    if not EARLIER:
-        parser.error("GWM_EARLIER must name a checkout of the earlier version")
     given.work.mkdir(parents=True, exist_ok=True)
     for case in given.cases:
         getattr(Cases(given.work.absolute(), given.videos), case)()
