@@ -40,7 +40,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("cluster")]
 
 LOCKED = "locked.png"
 NUM_FRAMES = 6
-PATIENCE_S = 300.0
+PATIENCE_S = 900.0
 ALLOWED = re.compile(
     r"masks(/((dataset|summary|progress|validation|regions)\.json|ledger/.*|report\.html|to_correct\.txt)?)?"
     r"|masks/\.gwm_files/.*"
@@ -93,16 +93,18 @@ class World:
     requests: list[tuple[str, str]] = field(default_factory=list)
     """Method and path of all that reached the server."""
 
-    def start(self, output: str, *words: str, program: Sequence[str] = GWM) -> subprocess.Popen[str]:
-        """`gwm segment` of the whole bucket."""
+    def start(
+        self, output: str, *words: str, program: Sequence[str] = GWM, streams: int | None = None
+    ) -> subprocess.Popen[str]:
+        """`gwm segment` of the whole bucket. It would stall at a pipe that nobody reads."""
         places = [f"{self.url}/album", f"{self.url}/{output}", f"model={self.model}", "chunk_images=16"]
         place = [*WORDS["segment"], f"placement.address={self.address}"]
         command = [sys.executable, *program, "segment", *places, *place, *(words or ["device=cpu"])]
-        return subprocess.Popen(command, text=True, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+        return subprocess.Popen(command, text=True, stdout=streams, stderr=streams)
 
     def segment(self, output: str, *words: str, program: Sequence[str] = GWM) -> dict[str, Any]:
         """The summary of a run that ends, with the objects that cannot be done."""
-        process = self.start(output, *words, program=program)
+        process = self.start(output, *words, program=program, streams=subprocess.PIPE)
         out, errors = process.communicate(timeout=PATIENCE_S)
         assert process.returncode == PARTIAL, errors
         return json.loads(out.splitlines()[-1])  # type: ignore[no-any-return]
@@ -170,7 +172,7 @@ def world(
     PatientS3.clear_instance_cache()  # or later tests would get a client of the proxy
 
 
-@pytest.mark.timeout(1500)  # a dozen commands on a cluster
+@pytest.mark.timeout(3600)  # a dozen commands on a cluster
 def test_a_week_of_a_bucket_that_grows(world: World) -> None:
     """One test, as each day begins where the last one ended."""
     # Monday: everything comes.

@@ -134,6 +134,7 @@ def guide(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     return SCRIPT.read_text()
 
 
+@pytest.mark.filterwarnings("ignore:CUDA is not available")  # the example is for a GPU
 def test_the_guide_prompts_sam_2_once_for_each_object_of_a_video(guide: str, tmp_path: Path) -> None:
     sizes = {1: (10, 20, 15, 12), 2: (9, 8, 7, 30)}  # in four frames
     rows = []
