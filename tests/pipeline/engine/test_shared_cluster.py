@@ -27,8 +27,8 @@ from tests.helpers.watched_commands import places, watched_main
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("cluster"), pytest.mark.timeout(1500)]
 
 PATIENCE_S = 900.0
-SAME_ON_ANY_DEVICE = "input_scales=[1]"
-"""Without it, a GPU's shards have other names, because their output records larger crops."""
+SAME_ON_ANY_DEVICE = ("input_scales=[1]", "every_frame=true")
+"""Without them, a GPU's shards have other names, because their output records the GPU's defaults."""
 SLOW_UNIT_S = 3.0
 LONG_UNIT_S, LONG_JOB_UNITS = 20.0, 32
 """Of a job that is to outlast the start of the next one."""
@@ -95,7 +95,7 @@ def segment_words(folder: Path, model: str, num_images: int) -> list[object]:
         noise = np.random.default_rng(number).integers(0, 255, (30, 40, 3), np.uint8)
         cv2.imwrite(str(folder / "in" / f"{number}.png"), noise)
     options = ("chunk_images=1", "frames=false", "write_files=false", "report.num_samples=0")
-    return ["segment", folder / "in", folder / "out", f"model={model}", SAME_ON_ANY_DEVICE, *options]
+    return ["segment", folder / "in", folder / "out", f"model={model}", *SAME_ON_ANY_DEVICE, *options]
 
 
 def prepare_words(folder: Path, num_clips: int) -> list[object]:
