@@ -88,6 +88,9 @@ def floating_dtype(device: torch.device, precision: Literal["auto"] | Arithmetic
 @contextmanager
 def autocast(device: torch.device, precision: Literal["auto"] | Arithmetic) -> Iterator[None]:
     """Makes networks on the device compute with this precision. In int8, only DINOv2's blocks are quantised."""
+    if torch.compiler.is_exporting():
+        yield  # a graph is in float32, and torch cannot load one with nested autocasts
+        return
     dtype = floating_dtype(device, precision)
     is_lower = dtype != torch.float32
     quantised = int8_products() if precision == "int8" else nullcontext()

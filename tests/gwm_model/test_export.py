@@ -39,7 +39,7 @@ REDUCED = replace(
     [
         pytest.param(UNET, "program", marks=pytest.mark.slow),
         pytest.param(KEYS, "program", marks=pytest.mark.slow),
-        pytest.param(REDUCED, "program", marks=pytest.mark.slow, id="reduced-program"),
+        pytest.param(REDUCED, "program", marks=pytest.mark.variant, id="reduced-program"),
         pytest.param(REDUCED, "onnx", marks=pytest.mark.slow, id="reduced-onnx"),
         pytest.param(UNET, "onnx", marks=pytest.mark.slow),
         pytest.param(MASKFORMER, "onnx", marks=pytest.mark.slow),
