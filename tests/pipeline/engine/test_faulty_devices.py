@@ -82,7 +82,7 @@ class FlowOnFaultyGpu(EstimateFlow):
 
 
 class OnLostGpu(Stage[int, tuple[int, str]]):
-    """The driver loses GPU 1 after ten units: from then on, new processes find none there."""
+    """The driver loses GPU 1 after ten units: from then on, new processes find none there. GPU 0 waits for that."""
 
     has_network = True
 
@@ -95,8 +95,9 @@ class OnLostGpu(Stage[int, tuple[int, str]]):
         torch_setup.set_up_torch(num_threads, device)
 
     def work(self, unit: int) -> Iterator[tuple[int, str]]:
-        time.sleep(0.2)
         gpu = os.environ["CUDA_VISIBLE_DEVICES"]
+        while gpu == "0" and not self._lost.exists():
+            time.sleep(0.05)
         if gpu == "1" and self._done == 10:
             self._lost.touch()
             raise torch.AcceleratorError("CUDA error: unspecified launch failure")
