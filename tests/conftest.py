@@ -4,6 +4,7 @@ Ray's workers inherit the environment of the moment Ray starts. So the S3 endpoi
 before it, whether a test of the session needs the S3 server or not.
 """
 
+import atexit
 import gc
 import os
 import random
@@ -161,11 +162,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def pytest_collection_finish() -> None:
     """What has been imported stays, so no garbage collection needs to search it again."""
     gc.freeze()
-
-
-def pytest_unconfigure() -> None:
-    """Extensions of torch would report their frozen objects as leaked."""
-    gc.unfreeze()
+    # Extensions of torch would report frozen objects as leaked. If these thawed earlier, pytest's last collection
+    # could outlast the five seconds after which xdist interrupts a worker.
+    atexit.register(gc.unfreeze)
 
 
 @pytest.hookimpl(trylast=True)  # after the test's own fixtures, which may hide Ray
