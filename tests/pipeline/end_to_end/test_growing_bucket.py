@@ -96,7 +96,7 @@ class World:
     def start(
         self, output: str, *words: str, program: Sequence[str] = GWM, streams: int | None = None
     ) -> subprocess.Popen[str]:
-        """`gwm segment` of the whole bucket. It would stall at a pipe that nobody reads."""
+        """Starts `gwm segment` on the whole bucket. Ask for pipes only to read them: a full one stalls the job."""
         places = [f"{self.url}/album", f"{self.url}/{output}", f"model={self.model}", "chunk_images=16"]
         place = [*WORDS["segment"], f"placement.address={self.address}"]
         command = [sys.executable, *program, "segment", *places, *place, *(words or ["device=cpu"])]
