@@ -69,5 +69,5 @@ def test_an_object_a_tenth_as_fast_as_another_is_learned_in_its_own_region(
     assert np.median(slow_js) > 0.8
     if np.mean(slow_js) <= 0.8:
         pytest.xfail(
-            "The labeller misses a slow object that is half hidden in a corner, so the mean J is 77."
+            "The labeller misses a slow object that is half hidden in a corner, so the mean J is below 80."
         )
