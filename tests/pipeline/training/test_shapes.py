@@ -107,7 +107,8 @@ def test_with_twelve_shapes_the_pretended_gpu_replays_every_step(
         size = 2 * round(64 / shape**0.5), 2 * round(64 * shape**0.5)
         video = np.stack([cv2.resize(frame, size) for frame in frames[:num_frames]])
         write_video(stages.folder / f"videos/{shape:.3f}.mp4", video)
-    stages.run(prepared := stages.config())
+    # As one shard, the long video has most of the frames that decide the usual shape, in any order of shards.
+    stages.run(prepared := stages.config(decode={"clip_frames": len(frames)}))
     config = replace(
         train_config,
         flow=prepared.output,
